@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -34,6 +34,7 @@ MAX_QUEUED_FRAMES = 8  # received frames that may wait; then this end stops read
 HEARTBEAT_INTERVAL_S = 5.0
 SILENCE_TIMEOUT_S = 15.0
 MIN_BYTES_PER_S = 1 << 16  # a peer must reach this rate within a frame
+MIN_MEASURED_S = 1e-3
 LAST_HEARTBEAT = 1  # the number of a heartbeat that asks the other end to close the link; version 0.2 ignores it
 BUFFERS = BufferPool()
 
@@ -41,8 +42,8 @@ BUFFERS = BufferPool()
 def shut_down_socket(endpoint: Any) -> None:
     """End a socket also in forked processes, such as a DataLoader's workers, which would keep it open."""
     if endpoint is not None:
-        with suppress(OSError):
-            endpoint.shutdown(socket.SHUT_RDWR)
+        with suppress(OSError), socket.fromfd(endpoint.fileno(), endpoint.family, endpoint.type) as duplicate:
+            duplicate.shutdown(socket.SHUT_RDWR)  # uvloop's own object refuses this call
 
 
 class SocketLink(Link, asyncio.BufferedProtocol):
@@ -60,6 +61,8 @@ class SocketLink(Link, asyncio.BufferedProtocol):
     """Why the peer's certificate is not valid now: it has expired, or its time has not come."""
     slow: bool = False
     """Whether the link ended because the peer was silent, too slow, or gone within a frame."""
+    frame_timeout_s: float = 0.0
+    """The time that any frame may take while its bytes keep arriving. Set it once the peer is known."""
 
     def __init__(
         self,
@@ -101,6 +104,14 @@ class SocketLink(Link, asyncio.BufferedProtocol):
     def address(self) -> str:
         return str(self.where[0])
 
+    def describe_arrival(self) -> str:
+        """Return the progress and the speed of the arrays that are arriving, or ""."""
+        if self._stage != "body" or not self._body_length:
+            return ""
+        seconds = max(self._loop.time() - self._frame_started_at, MIN_MEASURED_S)
+        progress = f"{self._filled / self._body_length:.0%} of {self._body_length / 1e6:.3g} MB"
+        return f"{progress} at {8e-6 * self._filled / seconds:.3g} Mbit/s"
+
     def refuse(self, message: str) -> None:
         self._abort_link(message)
 
@@ -108,8 +119,7 @@ class SocketLink(Link, asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Identify the peer by its certificate."""
-        assert isinstance(transport, asyncio.Transport)
-        self._transport = transport
+        self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's are no subclasses
         self.where = transport.get_extra_info("peername") or self.where
         transport.set_write_buffer_limits(high=2 * CHUNK_BYTES)
         self._writable.set()
@@ -300,6 +310,7 @@ class SocketLink(Link, asyncio.BufferedProtocol):
         self._frame_started_at = min(now, self._frame_started_at + loop_delay)
         reading = not self._paused
         allowed_s = SILENCE_TIMEOUT_S + (self._body_length / MIN_BYTES_PER_S if self._stage == "body" else 0)
+        allowed_s = max(allowed_s, self.frame_timeout_s)
         if reading and now - self._last_byte_at > SILENCE_TIMEOUT_S:
             self._close_as_too_slow("silent", f"{self.peer} has been silent for {SILENCE_TIMEOUT_S:g} s")
         elif reading and (self._stage != "prefix" or self._filled) and now - self._frame_started_at > allowed_s:

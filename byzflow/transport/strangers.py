@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 from byzflow.transport.quota import UNTRUSTED
 
@@ -68,13 +68,13 @@ class IncomingHandshake(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin the handshake. The second call comes from the encrypted transport, and does nothing."""
         if self._task is None:
-            assert isinstance(transport, asyncio.Transport)
+            transport = cast(asyncio.Transport, transport)  # uvloop's are no subclasses
             transport.pause_reading()
             self._pending.add_connection(transport.get_extra_info("peername"), transport.abort)
             self._task = asyncio.get_running_loop().create_task(self._run_handshake(transport))
 
     def data_received(self, data: bytes) -> None:
-        """Keep bytes that arrive together with the end of the handshake."""
+        """Keep bytes that arrive together with the end of the handshake; with uvloop, also those before its start."""
         self._early_data += data
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -85,6 +85,9 @@ class IncomingHandshake(asyncio.Protocol):
         if tcp_transport.is_closing():  # dropped before this task began
             return
         failure: Exception | None = None
+        hello, self._early_data = self._early_data, b""
+        if hello:  # by then, `start_tls` has set its protocol, and has read nothing
+            asyncio.get_running_loop().call_soon(_pass_bytes, hello, tcp_transport)
         try:
             transport = await asyncio.get_running_loop().start_tls(
                 tcp_transport, self, self._context, server_side=True, ssl_handshake_timeout=self._timeout
@@ -102,11 +105,17 @@ class IncomingHandshake(asyncio.Protocol):
         link = self._make_link()
         transport.set_protocol(link)
         link.connection_made(transport)
-        early = memoryview(self._early_data[:MAX_EARLY_BYTES])
-        while early and not transport.is_closing():
-            buffer = memoryview(link.get_buffer(-1))
-            size = min(len(buffer), len(early))
-            buffer[:size], early = early[:size], early[size:]
-            link.buffer_updated(size)
+        _pass_bytes(self._early_data, transport)
         if self._lost is not None:
             link.connection_lost(*self._lost)
+
+
+def _pass_bytes(data: bytes, transport: asyncio.Transport) -> None:
+    """Give a transport's protocol the bytes that its former protocol has received."""
+    rest = memoryview(data[:MAX_EARLY_BYTES])
+    while rest and not transport.is_closing():
+        protocol = cast(asyncio.BufferedProtocol, transport.get_protocol())
+        buffer = memoryview(protocol.get_buffer(len(rest)))
+        size = min(len(buffer), len(rest))
+        buffer[:size], rest = rest[:size], rest[size:]
+        protocol.buffer_updated(size)

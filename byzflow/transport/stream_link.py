@@ -10,7 +10,7 @@ import socket
 import struct
 from collections import deque
 from collections.abc import Iterator
-from typing import Self
+from typing import Self, cast
 
 from byzflow.errors import LinkClosed
 from byzflow.transport.buffers import BufferPool
@@ -76,8 +76,7 @@ class StreamLink(Link, asyncio.BufferedProtocol):
     # ------------------------------------------------------------------ called by asyncio
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        self._transport = transport
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's are no subclasses
 
     def get_buffer(self, hint: int) -> memoryview:
         return self._buffer[self._filled :]

@@ -145,7 +145,7 @@ def decode_frame(header: Header, body: np.ndarray[Any, Any]) -> Frame:
         raise
     except Exception as error:
         raise WireError(f"malformed value: {type(error).__name__}") from None
-    if arrays and _count_arrays(value) != len(arrays):  # otherwise one array would keep the memory of all
+    if arrays and len(list_arrays(value)) != len(arrays):  # otherwise one array would keep the memory of all
         raise WireError("the value does not hold all of the arrays")
     return Frame(header.kind, header.number, value)
 
@@ -165,19 +165,19 @@ def _decode_extension(arrays: list[Any], depth: int, code: int, data: memoryview
     raise WireError(f"unknown extension {code}")
 
 
-def _count_arrays(value: Any) -> int:
-    """Count an array once, however often the value holds it."""
-    array_ids: set[int] = set()
+def list_arrays(value: Any) -> list[Any]:
+    """Return each array once, however often the value holds it."""
+    arrays: dict[int, Any] = {}
     stack = [value]
     while stack:
         item = stack.pop()
         if isinstance(item, torch.Tensor | np.ndarray):
-            array_ids.add(id(item))
+            arrays[id(item)] = item
         if isinstance(item, dict):
             stack += [*item.keys(), *item.values()]
         elif isinstance(item, list | tuple):
             stack += item
-    return len(array_ids)
+    return list(arrays.values())
 
 
 def _to_msgpack(value: Any, arrays: list[_Array], bodies: list[memoryview], depth: int = 0) -> Any:
@@ -189,7 +189,7 @@ def _to_msgpack(value: Any, arrays: list[_Array], bodies: list[memoryview], dept
     if isinstance(value, torch.Tensor):
         if value.dtype not in DTYPE_NAMES or value.layout != torch.strided:
             raise TypeError(f"a tensor of {value.dtype}, {value.layout}")
-        flat = value.detach().cpu().contiguous().reshape(-1)
+        flat = value.detach().cpu().contiguous().as_strided([value.numel()], [1])  # an empty one may have any stride
         arrays.append(_Array(DTYPE_NAMES[value.dtype], list(value.shape), True, value.requires_grad))
         bodies.append(flat.view(torch.uint8).numpy().data)
     elif isinstance(value, np.ndarray):
