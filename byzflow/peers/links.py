@@ -114,6 +114,8 @@ class LinkedNode:
             age = f"{time.monotonic() - since:.0f} s"
             if node in self.network.lines and node in refused:
                 reasons[node] = f"refused: {', '.join(refused[node])}"
+            elif arrival := self.network.describe_arrival(node):
+                reasons[node] = f"its model is still arriving: {arrival}"
             elif node in self.network.lines:
                 reasons[node] = "connected, but silent or late"
             else:

@@ -11,7 +11,7 @@ import asyncio
 import math
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import combinations
 from logging import getLogger
 from pathlib import Path
@@ -48,11 +48,18 @@ class LoopContract(Contract):
     _remedy = "it must be the same at all peers"
 
 
-class _Offer(NamedTuple):
+class Offer(NamedTuple):
     type: str
     state: State | None
     """None from a peer that is too late for the round."""
     time: float = 0.0
+
+
+class _Progress(NamedTuple):
+    """The latest round of a sender, and when its offer arrived."""
+
+    round: int = -1
+    time: float = -math.inf
 
 
 class LoopPeer(LinkedNode):
@@ -60,6 +67,9 @@ class LoopPeer(LinkedNode):
 
     `join` comes first, and `finish` last. A round begins with `exchange`. If that returns models, `end_mix` follows.
     """
+
+    _slow_link_remedy = 'raise timeout, or pass compression="int4" at all peers'
+    _has_logged_arrival = False
 
     def __init__(
         self,
@@ -78,13 +88,15 @@ class LoopPeer(LinkedNode):
         self.unfinished: list[NodeId] = []
         """The peers that still trained when the run ended."""
         self._round = 0  # the next one to finish
-        self._own_offer: _Offer | None = _Offer(FIRST, state)
-        self._offers: dict[NodeId, dict[int, _Offer]] = {node: {} for node in self._since}
+        self._own_offer: Offer | None = Offer(FIRST, state)
+        self._offers: dict[NodeId, dict[int, Offer]] = {node: {} for node in self._since}
         self._stalled: set[NodeId] = set()
         self._timeouts = Counter[NodeId]()
         self._offer_times: dict[NodeId, float] = {}
+        self._progress = dict.fromkeys(self._since, _Progress())
         self._round_end = time.monotonic()
         self._training_s = 0.0
+        self._has_trained = False
         self._times = StepTimes()
         self.notices = Notices(id, f)
         self._leavers: set[NodeId] = set()
@@ -117,7 +129,8 @@ class LoopPeer(LinkedNode):
     async def exchange(self, state: State, type: str = TRAINED) -> Received | None:
         """Return the models to mix with this one. If the peer follows the others instead, the round ends with None."""
         self._training_s = time.monotonic() - self._round_end
-        offers = await self._exchange_offers(_Offer(type, state))
+        self._has_trained = not is_unchanged(state.parameters, self.state.parameters)
+        offers = await self._exchange_offers(Offer(type, state))
         done = self._leavers | {node for node, offer in offers.items() if offer.type == DONE}
         self.is_over = len(done) > self._f or done >= offers.keys()
         is_behind = offers[self.id].state is None or sum(offer.type == MIXED for offer in offers.values()) > self._f
@@ -138,7 +151,7 @@ class LoopPeer(LinkedNode):
         """Return the trained models of these peers, before `exchange`. They wait for this one from their own on."""
 
         def list_awaited() -> set[NodeId]:
-            return self._list_absent().intersection(nodes, self.network.lines) - self._stalled - self._leavers
+            return self._list_awaited().intersection(nodes)
 
         await self._wait_until(lambda: not list_awaited() or not self._list_absent() >= set(nodes), self._timeout)
         if not await self._wait_until(lambda: not list_awaited(), self._timeout / 2):
@@ -150,9 +163,8 @@ class LoopPeer(LinkedNode):
     async def end_mix(self, received: Received, state: State, report: Report) -> Report:
         """End the round with the mixed state. Return the mixer's report, with what the connections have shown."""
         self._end_round(state)
-        has_trained = not is_unchanged(received.trained[self.id].parameters, received.start.parameters)
         receivers = self.network.lines.keys() - self._leavers
-        for node, notice in self.notices.update(report, receivers, has_trained).items():
+        for node, notice in self.notices.update(report, receivers, self._has_trained).items():
             self.network.post([node], NOTICE, list(notice), received.round)
         report = self.notices.add_findings(report)
         facts = {"connected": self.network.linked, **self._measure_traffic(), **report}
@@ -174,7 +186,7 @@ class LoopPeer(LinkedNode):
         nodes = tuple(self._addresses)
         urls = {node: format_url(str(at.host), at.port or 0) for node, at in self._addresses.items()}
         own = self._addresses[id]
-        accepts: dict[str, Any] = dict.fromkeys(STATE_TYPES, (self._check_state, self._keep_offer))
+        accepts: dict[str, Any] = dict.fromkeys(STATE_TYPES, (self._check_state, self._receive_offer))
         accepts[LEAVING] = check_no_value, self._note_leaver
         accepts[NOTICE] = check_notice, self._keep_notice
         accepts[PLAN] = check_plan, self._keep_plan
@@ -188,6 +200,7 @@ class LoopPeer(LinkedNode):
             names={f"node-{node}": node for node in nodes},
             keys=resolve_key_folder(keys),
             linger=self._timeout,
+            frame_timeout=self._timeout,
         )
         network.on_link = self._on_connect
         network.on_end = self._on_disconnect
@@ -205,6 +218,7 @@ class LoopPeer(LinkedNode):
             can_catch_up = training > self._f and self._has_quorum()
             return have_all_answered() or can_catch_up or len(self._mismatches) > self._f
 
+        began = time.monotonic()
         remaining = self._timeout - FIRST_WAIT_WARNING_S
         if not await self._wait_until(is_decided, min(self._timeout, FIRST_WAIT_WARNING_S)) and remaining > 0:
             self.warn(f"waiting up to {remaining:g} s more for {self._describe_absent()}")
@@ -214,29 +228,27 @@ class LoopPeer(LinkedNode):
         if len(self._mismatches) > self._f:
             node, reason = next(iter(self._mismatches.items()))
             raise FederationError(f"node {self.id} differs from {len(self._mismatches)} peers. Node {node}: {reason}")
-        self._check_quorum()
+        await self._wait_for_quorum(began)
         if self._list_absent():
             self.warn(f"starting without {self._describe_absent()}")
 
-    async def _exchange_offers(self, own: _Offer) -> dict[NodeId, _Offer]:
+    async def _exchange_offers(self, own: Offer) -> dict[NodeId, Offer]:
         """Send an offer, and return those of its round. A peer that is behind f + 1 others skips to their round."""
         progress = find_run_progress((max(offers, default=0) for offers in self._offers.values()), self._f)
         if progress > self._round or len(self._leavers) > self._f:
             self.warn("this peer missed a round, and takes the model of the others: if it is slow, raise their timeout")
             self._round = max(progress, self._round)
-            own = _Offer(own.type, None)
-        self._own_offer = own
-        self._send_offer(self._offers.keys() - self._leavers, own, self._round)
-
-        def list_awaited() -> set[NodeId]:
-            return self._list_absent().intersection(self.network.lines) - self._stalled - self._leavers
-
+            own = Offer(own.type, None)
+        own = await self._publish_offer(own)
         began = time.monotonic()
-        await self._wait_until(lambda: self._has_quorum() and not list_awaited(), self._timeout)
-        self._check_quorum()
-        late: set[Any] = list_awaited()
+        await self._wait_for_offers(lambda: self._has_quorum() and not self._list_awaited())
+        await self._wait_for_quorum(began)
+        late: set[Any] = self._list_awaited()
         for node in late:
-            self.warn(f"node {node} sent no model within timeout={self._timeout:g} s: going on without it")
+            line = f"node {node} sent no model within timeout={self._timeout:g} s: going on without it"
+            if arrival := self.network.describe_arrival(node):
+                line += f". Its model is still arriving, {arrival}: {self._slow_link_remedy}"
+            self.warn(line)
             self._stalled.add(node)
             self._timeouts[node] += 1
         received = {node: offers[self._round] for node, offers in self._offers.items() if self._round in offers}
@@ -244,6 +256,41 @@ class LoopPeer(LinkedNode):
         waits: dict[Any, float] = {node: max(offer.time - began, 0.0) for node, offer in offers.items()}
         self._times.add_step(began, time.monotonic() - began, waits, late)
         return offers
+
+    async def _publish_offer(self, own: Offer) -> Offer:
+        """Send an offer to all peers, and return it as they get it."""
+        self._own_offer = own
+        self._send_offer(self._offers.keys() - self._leavers, own, self._round)
+        return own
+
+    async def _wait_for_offers(self, is_complete: Callable[[], bool]) -> None:
+        """Wait for one timeout at most. The first long wait for models on their way logs their progress."""
+        first_s = min(self._timeout, FIRST_WAIT_WARNING_S)
+        if await self._wait_until(is_complete, first_s) or first_s == self._timeout:
+            return
+        if self._is_any_arriving() and not self._has_logged_arrival:
+            self._has_logged_arrival = True
+            self.warn(f"waiting for {self._describe_absent()}. If that takes too long, {self._slow_link_remedy}")
+        await self._wait_until(is_complete, self._timeout - first_s)
+
+    async def _wait_for_quorum(self, began: float) -> None:
+        """Raise QuorumLost unless enough peers have answered since `began`, or are connected and catch up.
+
+        A faulty peer can send to this one at once, and let others wait. Each of their rounds then takes a timeout
+        besides their training. They have only so many rounds to go, so this wait ends.
+        """
+        while not self._has_quorum() and len(self.network.lines.keys() | self._leavers) >= self.quorum:
+            progress = max([began, *(self._progress[node].time for node in self._list_absent())])
+            remaining = progress + 2 * self._timeout - time.monotonic()
+            if remaining <= 0:
+                break
+            await self._wait_until(self._has_quorum, remaining)
+        if not self._has_quorum():
+            remedy = self._slow_link_remedy if self._is_any_arriving() else "start them, or raise timeout"
+            raise QuorumLost(
+                f"node {self.id} needs {self.quorum} other peers within timeout={self._timeout:g} s, and lacks "
+                f"{self._describe_absent()}: {remedy}"
+            )
 
     def _end_round(self, state: State) -> None:
         self.state = state
@@ -253,22 +300,21 @@ class LoopPeer(LinkedNode):
         for node, offers in self._offers.items():
             self._offers[node] = {round: offer for round, offer in offers.items() if round >= self._round}
 
-    async def _compute_median(self, offers: Collection[_Offer]) -> State:
+    async def _compute_median(self, offers: Collection[Offer]) -> State:
         states = [offer.state for offer in offers if offer.state]
         return await asyncio.to_thread(compute_median_state, states, self.state, self._f)
 
     def _list_absent(self) -> set[NodeId]:
         return {node for node, offers in self._offers.items() if max(offers, default=-1) < self._round}
 
+    def _list_awaited(self) -> set[NodeId]:
+        return self._list_absent().intersection(self.network.lines) - self._stalled - self._leavers
+
+    def _is_any_arriving(self) -> bool:
+        return any(map(self.network.describe_arrival, self._list_absent()))
+
     def _has_quorum(self) -> bool:
         return len(self._offers) - len(self._list_absent() - self._leavers) >= self.quorum
-
-    def _check_quorum(self) -> None:
-        if not self._has_quorum():
-            raise QuorumLost(
-                f"node {self.id} needs {self.quorum} other peers within timeout={self._timeout:g} s, and lacks "
-                f"{self._describe_absent()}: start them, or raise timeout"
-            )
 
     def _describe_absent(self) -> str:
         return ", ".join(f"node {node} ({cause})" for node, cause in self._explain_missing(self._list_absent()).items())
@@ -285,7 +331,7 @@ class LoopPeer(LinkedNode):
                 reasons[node] += "; it may be the peer whose certificate is not trusted here (byzflow keys trust)"
         return reasons
 
-    def _send_offer(self, receivers: Collection[NodeId], offer: _Offer, round: int) -> None:
+    def _send_offer(self, receivers: Collection[NodeId], offer: Offer, round: int) -> None:
         self.network.post(tuple(receivers), offer.type, offer.state and offer.state.list_vectors(), round)
 
     def _check_state(self, contract: Contract, value: Any) -> str | None:
@@ -298,6 +344,9 @@ class LoopPeer(LinkedNode):
                     return None
         return "not the arrays of this model"
 
+    async def _receive_offer(self, message: Message) -> None:
+        self._keep_offer(message)
+
     def _keep_offer(self, message: Message) -> None:
         """Keep a sender's last two rounds: it can be one ahead of a peer that it waits for."""
         node = message.sender
@@ -307,8 +356,10 @@ class LoopPeer(LinkedNode):
             return
         offers = {round: offer for round, offer in self._offers[node].items() if latest - 1 <= round <= latest}
         if latest >= self._round:
-            offers[latest] = _Offer(message.type, message.value and State(*message.value), now)
+            offers[latest] = Offer(message.type, message.value and State(*message.value), now)
         self._offers[node] = offers
+        if latest > self._progress[node].round:
+            self._progress[node] = _Progress(latest, now)
         epoch_s = now - self._offer_times.get(node, -math.inf)
         self._offer_times[node] = now
         if self._timeouts[node] < MAX_TIMEOUTS or epoch_s < self._training_s + self._timeout:
@@ -338,7 +389,7 @@ class LoopPeer(LinkedNode):
         if self.is_over or node in self._leavers:
             return
         if self._round:
-            self._send_offer([node], _Offer(MIXED, self.state), self._round - 1)
+            self._send_offer([node], Offer(MIXED, self.state), self._round - 1)
         elif self.notices.planned_mixes is not None:
             self.network.post([node], PLAN, self.notices.planned_mixes, 0)
         if self._own_offer is not None:

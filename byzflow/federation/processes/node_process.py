@@ -111,6 +111,7 @@ class NodeProcess(LinkedNode):
             plain=plain,
             mode=NetworkMode(gives_up=has_server, resends=gossips, is_asynchronous=bool(deployment.staleness)),
             linger=(self.common.rounds.deadline or DEFAULT_DEADLINE_S) if gossips else LINGER_S,
+            frame_timeout=self.common.rounds.deadline or 0.0,
         )
         self.network.on_link = self._on_connect
         self.network.on_end = self._on_disconnect

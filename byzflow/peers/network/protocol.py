@@ -14,7 +14,7 @@ from byzflow.errors import ActorError, FederationError, WireError
 from byzflow.peers.network.quantized import QuantizedVector, get_stored, quantize
 from byzflow.transport.handshake import OtherTerms
 from byzflow.transport.link import Frame
-from byzflow.transport.wire import Limits
+from byzflow.transport.wire import Limits, list_arrays
 
 MESSAGE, REGISTER, REGISTERED, BUSY = "message", "register", "registered", "busy"
 MAX_ROUND = 1 << 40
@@ -120,6 +120,9 @@ class Contract:
             raise WireError("of another run or model")
         if round is not None and (not isinstance(round, int) or isinstance(round, bool) or not 0 <= round < MAX_ROUND):
             raise WireError("invalid round number")
+        for array in list_arrays(value):
+            if isinstance(array, Tensor) and array.is_leaf:
+                array.requires_grad_(False)  # a header can ask for it, and arithmetic in place would then raise
         if isinstance(value, Tensor):
             is_quantized = self.bits is not None and round is not None and value.dtype is torch.bfloat16
             value = quantize(value.detach(), self.dtype) if is_quantized else value.detach()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -34,7 +34,8 @@ MAX_RESENT_MESSAGES = 3  # sent again to a node that connects
 MAX_REFUSALS_PER_CONNECTION = 100
 LINGER_S = 1.0
 EARLIER_RUN = "it is still ending an earlier run"
-Handler = Callable[[Message], None]
+Handler = Callable[[Message], Awaitable[None] | None]
+"""The next message of a connection waits for the result."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,6 +71,8 @@ class _Connection:
     outbox: asyncio.Queue[_Queued] = field(default_factory=lambda: asyncio.Queue(MAX_OUTBOX_MESSAGES))
     queued_bytes: int = 0
     refusals: int = 0
+    is_handling: bool = False
+    """Whether a handler still has a message, which a new connection must not overtake."""
     replaceable: dict[str, _Queued] = field(default_factory=dict)
 
     __setstate__ = make_setstate()
@@ -145,6 +148,7 @@ class TcpNetwork:
     mode : see `NetworkMode`.
     linger : seconds for which the end of `async with` waits until the other nodes have received all messages. After
         an error it does not wait.
+    frame_timeout : seconds that a message of a registered node may take, however slowly its bytes arrive.
     """
 
     def __init__(
@@ -161,6 +165,7 @@ class TcpNetwork:
         plain: bool = False,
         mode: NetworkMode = DEFAULT_MODE,
         linger: float = LINGER_S,
+        frame_timeout: float = 0.0,
     ) -> None:
         self.me, self.topology, self.contract = me, graph, contract
         self.accepts = {type: rule[0] if isinstance(rule, tuple) else rule for type, rule in accepts.items()}
@@ -187,6 +192,7 @@ class TcpNetwork:
         self._dial, self._names = dict(dial or {}), dict(names or {})
         self._mode = mode
         self._linger = linger
+        self._frame_timeout = frame_timeout
         self._leaving = False
         self._recent_frames: deque[tuple[frozenset[NodeId], Frame, str | None]] = deque(maxlen=MAX_RESENT_MESSAGES)
         self._dialling: list[asyncio.Task[None]] = []
@@ -312,6 +318,11 @@ class TcpNetwork:
             for task in late:
                 task.cancel()
 
+    def describe_arrival(self, node: NodeId) -> str:
+        """Return the progress of the arrays that are arriving from a node, or ""."""
+        connection = self.lines.get(node)
+        return "" if connection is None else connection.link.describe_arrival()
+
     def disconnect(self, node: NodeId, reason: str) -> None:
         """End the connection to a node, which may connect again."""
         if node in self.lines:
@@ -338,7 +349,7 @@ class TcpNetwork:
             await self._exchange_description(node, link)
             return
         if node in self.lines:
-            if self.lines[node].link.open:
+            if self.lines[node].link.open or self.lines[node].is_handling:
                 reason = f"{node} is registered already, over another connection that is alive"
                 self.hub.count(link.peer, reason)
                 await link.send(Frame(BUSY, 1, reason))
@@ -411,6 +422,7 @@ class TcpNetwork:
         await self.hub.keep(url, register_in_time, str(self.me), on_trouble=self.on_trouble)
 
     async def _receive_until_closed(self, node: NodeId, link: SocketLink, first: Frame | None = None) -> None:
+        link.frame_timeout_s = self._frame_timeout
         connection = self.lines[node] = _Connection(link)
         self._open_connections.append(connection)
         if first is not None:
@@ -424,7 +436,7 @@ class TcpNetwork:
                 if node in receivers:
                     connection.enqueue(frame, slot)
             while True:
-                self._handle_frame(node, connection, await link.recv())
+                await self._handle_frame(node, connection, await link.recv())
                 with suppress(Stopped):  # the links outlive the node's program
                     await self._mailbox.until_room(node)  # a full mailbox makes the sender wait
         except LinkClosed as error:
@@ -442,7 +454,7 @@ class TcpNetwork:
                 self.on_end(node, reason)
             await asyncio.gather(writing, return_exceptions=True)
 
-    def _handle_frame(self, node: NodeId, connection: _Connection, frame: Frame) -> None:
+    async def _handle_frame(self, node: NodeId, connection: _Connection, frame: Frame) -> None:
         type, kind, round = "", "", None
         try:
             type, value, round, version = self.contract.parse_message(frame)
@@ -469,7 +481,10 @@ class TcpNetwork:
             self.rounds[node] = max(round, self.rounds.get(node, 0))
         message = Message(type, widen(value) if kind in self.handlers else value, node, round, version)
         if kind in self.handlers:
-            self.handlers[kind](message)
+            if handling := self.handlers[kind](message):
+                connection.is_handling = True
+                await handling
+                connection.is_handling = False
         elif not self._mailbox.deliver(message):
             self.traffic.refused += 1
             return
