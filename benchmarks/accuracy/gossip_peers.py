@@ -43,7 +43,7 @@ MEAN, SERVER, PEER, NO_SIZES, SCREENED = METHODS = (
 MAX_LOSS_POINTS = 2
 
 
-def draw_federation(seed: int, index: int, case: str) -> FaultyFederation:
+def draw_federation(seed: int, index: int, case: str, rounds: int = ROUNDS) -> FaultyFederation:
     """Return the same sites in each case. The faults take turns."""
     choose = random.Random(f"peers/{seed}/{index}").choice
     sites, many = choose(SITES_AND_FAULTY)
@@ -55,11 +55,11 @@ def draw_federation(seed: int, index: int, case: str) -> FaultyFederation:
         has_batch_norm=choose([False, False, True]),
         is_pretrained=choose([False, False, True]),
         lr=choose([0.03, 0.1]),
-        rounds=ROUNDS,
+        rounds=rounds,
     )
     faulty = {"healthy": 0, "a fifth faulty": sites // 5}.get(case, many)
     fault = FAULTS[case][index % len(FAULTS[case])]
-    return FaultyFederation(settings, fault, faulty, onset=choose([1, 1, ROUNDS // 2]))
+    return FaultyFederation(settings, fault, faulty, onset=choose([1, 1, rounds // 2]))
 
 
 def measure_accuracy(federation: FaultyFederation, model: Model) -> float:
@@ -101,7 +101,7 @@ def train_peers(federation: FaultyFederation, **options: Any) -> tuple[float, li
         site = copy.copy(federation)
         module = make_module(site.first_model)
         with np.errstate(all="ignore"), GossipPeer(module, peers, index, **options) as peer:
-            for site.round in range(1, ROUNDS + 1):
+            for site.round in range(1, federation.settings.rounds + 1):
                 trained, _ = site.train_site(index, read_module(module))
                 module.load_state_dict({name: torch.tensor(array) for name, array in trained.items()})
                 peer.mix()

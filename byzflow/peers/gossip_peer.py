@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from logging import INFO, WARNING, getLogger
 from numbers import Integral
 from pathlib import Path
@@ -21,6 +22,8 @@ from byzflow.common.numerics import is_finite
 from byzflow.common.output_files import prepare_rounds_file
 from byzflow.errors import ActorError, ArgumentError, FederationError, ModelError, SpecError
 from byzflow.operators import Operator
+from byzflow.peers.compressing_peer import CompressingPeer
+from byzflow.peers.compression import CODE_BITS, Change
 from byzflow.peers.links import Address
 from byzflow.peers.loop_peer import LoopPeer
 from byzflow.peers.mixer import MixOptions, Received, Report, make_mixer
@@ -87,6 +90,8 @@ class GossipPeer:
         sent, compared or mixed, so their shapes may differ.
     first_buffers : what happens to buffers that differ at the start. They come "whole" from one peer, as random
         masks must, or become the "median", which suits values from each site's data, such as class weights.
+    compression : "int8" or "int4" quantizes what a peer sends, to about a quarter or an eighth of the bytes. Pass it at
+        all peers. Each then keeps copies of the others' models in temporary files.
 
     Attributes
     ----------
@@ -95,7 +100,7 @@ class GossipPeer:
 
     Raises
     ------
-    FederationError : more than f peers have another architecture, peer list, f, aggregator, sizes or first_buffers.
+    FederationError : more than f peers have another architecture, peer list, or option that must be equal.
     QuorumLost : too few peers have answered within `timeout`.
 
     >>> import byzflow
@@ -110,6 +115,7 @@ class GossipPeer:
     _file: Path | None = None
     _local: tuple[str, ...] = ()
     _first_buffers = "whole"
+    _compression: str | None = None
     _finished_mixes = 0
     _host = Host()
     round = _Round()
@@ -130,6 +136,7 @@ class GossipPeer:
         audit_file: str | Path | None = None,
         local: Sequence[str] = (),
         first_buffers: str = "whole",
+        compression: str | None = None,
     ) -> None:
         if not isinstance(model, nn.Module):
             raise ArgumentError(f"model must be a torch.nn.Module, got {type(model).__name__}")
@@ -147,6 +154,9 @@ class GossipPeer:
         if first_buffers not in ("whole", "median"):
             raise SpecError(f'first_buffers must be "whole" or "median", got {first_buffers!r:.80}')
         self._first_buffers = first_buffers
+        if compression not in (None, *CODE_BITS):
+            raise SpecError(f'compression must be "int8", "int4" or None, got {compression!r:.80}')
+        self._compression = compression
         self._model = model
         self._index = int(index)
         self._keys = keys
@@ -263,11 +273,17 @@ class GossipPeer:
         terms: dict[str, Any] = {"the peer list": peer_list, "f": self._f} | self._mixer.terms | self._module.describe()
         if self._first_buffers != "whole":
             terms["first_buffers"] = self._first_buffers
+        make_peer: Callable[..., LoopPeer] = LoopPeer
+        arrays = len(state)
+        if self._compression is not None:
+            terms["compression"] = self._compression
+            make_peer = partial(CompressingPeer, bits=CODE_BITS[self._compression])
+            arrays = len(Change._fields)
         numbers = sum(map(len, state))
         contract = ModuleContract(
-            "GossipPeer", "", numbers, state.parameters.dtype, terms, len(state), name_hashes=self._module.hash_names()
+            "GossipPeer", "", numbers, state.parameters.dtype, terms, arrays, name_hashes=self._module.hash_names()
         )
-        return LoopPeer(
+        return make_peer(
             self._index, self._addresses, contract, state, f=self._f, timeout=self._timeout, keys=self._keys
         )
 

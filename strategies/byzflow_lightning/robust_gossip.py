@@ -37,6 +37,7 @@ class RobustGossip(Callback):
     ----------
     peers, index, f, keys, timeout, bind_host, aggregator, sizes, validation_loss, audit_file, local, first_buffers : as
         in `byzflow.GossipPeer`.
+    compression : "int8" or "int4" quantizes what a peer sends, as in `byzflow.GossipPeer`.
     every_n_steps : mix after this many optimizer steps instead. Give all peers the same `max_steps` then.
     between_mixes : the model that validation and checkpoints get between two mixes: the last "mixed" one, or this
         peer's "own". On non-IID data, a best checkpoint of its own model may fit only this site.
@@ -76,6 +77,7 @@ class RobustGossip(Callback):
         audit_file: str | Path | None = None,
         local: Sequence[str] = (),
         first_buffers: str = "whole",
+        compression: str | None = None,
     ) -> None:
         if every_n_steps is not None:
             check_positive_int("every_n_steps", every_n_steps)
@@ -96,6 +98,7 @@ class RobustGossip(Callback):
             validation_loss=validation_loss,
             audit_file=audit_file,
             first_buffers=first_buffers,
+            compression=compression,
         )
         self._peer = self._make_peer(nn.Module())  # checks the arguments
         self._local = list_patterns(local)

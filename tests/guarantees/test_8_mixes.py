@@ -91,6 +91,8 @@ RULES = {
     "chain": {"aggregator": "nnm | trimmed_mean"},
     "gossip rule": {"aggregator": "clipped_gossip"},
     "mean": {"aggregator": "mean"},
+    "int4": {"compression": "int4"},
+    "int8 and sizes": {"compression": "int8", "sizes": [1, 1, 1, 1]},
 }
 NOISE = {"healthy": None, "slight noise": 0.01, "strong noise": 10.0, "NaN": math.nan}
 FORMS = {"float32": (Odd, torch.float32), "bfloat16": (Odd, torch.bfloat16), "renamed": (Renamed, torch.float64)}

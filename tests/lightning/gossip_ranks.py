@@ -52,12 +52,13 @@ def fit(scenario, peers, site, rank):
     if scenario == "own_loop":
         with GossipPeer(torch.nn.parallel.DistributedDataParallel(module), peers, rank, timeout=0.01):
             return None
-    callbacks = [RobustGossip(peers, site, timeout=0.01 if scenario == "alone" else WAIT_S)]
+    compression = "int4" if scenario == "compressed" else None
+    callbacks = [RobustGossip(peers, site, timeout=0.01 if scenario == "alone" else WAIT_S, compression=compression)]
     if scenario == "sigterm":  # a scheduler signals all ranks, here while they wait for the other sites
         callbacks.insert(0, LambdaCallback(on_train_start=lambda *_: signal_when_waiting()))
     if scenario == "robust_ddp":
         callbacks.append(RobustDDP())
-    epochs = -1 if scenario == "healthy" and site == 2 else 4
+    epochs = -1 if scenario in ("healthy", "compressed") and site == 2 else 4
     settings = {"devices": 2, "strategy": "ddp", "enable_checkpointing": False, "val_check_interval": 2}
     Trainer(callbacks=callbacks, max_epochs=epochs, **settings, **QUIET).fit(
         module, Batches(2 * site + rank), Batches(9, 1)

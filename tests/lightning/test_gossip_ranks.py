@@ -21,8 +21,9 @@ def run_ranks(folder, scenario):
 
 
 @pytest.mark.slow
-def test_six_ranks_end_with_one_model_although_a_site_has_no_limit(tmp_path):
-    results = run_ranks(tmp_path, "healthy")
+@pytest.mark.parametrize("scenario", ["healthy", "compressed"])
+def test_six_ranks_end_with_one_model_although_a_site_has_no_limit(scenario, tmp_path):
+    results = run_ranks(tmp_path, scenario)
     assert results[0].startswith("[")
     assert results == [results[0]] * 6
 
