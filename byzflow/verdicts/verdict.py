@@ -101,6 +101,8 @@ class Verdict:
         "metric gaps" has the sites that are far worse in a metric that is not comparable, such as Dice.
         "clipped" counts the clipped gradients of each rank, and "replays" what `replay_every` has compared.
         "no gradient" counts the steps that a rank missed without a fault.
+        "replicas" reports copies of the model that still differ.
+        "cut short" has the peers that still trained at the end, and "partition" missing ones that may have gone on.
         "ended early" has the error or the signal that ended a training of ranks.
         "recovery" has the commands that remove the suspects, and "recovered" the steps that were taken.
     rarely_compared : the number of participants that took part in too few rounds to be suspect, as with sampling.

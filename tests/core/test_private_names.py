@@ -69,6 +69,9 @@ OWN_PRIVATE_NAMES = {
     "byzflow_lightning.watch.rank_watch": {"_parameters"},  # its own, which a copy leaves out
     "byzflow_lightning.reducer.robust_reducer": {"_aggregate_in"},  # a key of its pickles
     "byzflow.peers.gossip_peer": {"_history"},  # a key of its pickles
+    "byzflow.peers.attacked_peer": {"_runner"},  # of its ServerMixer
+    "byzflow_lightning.attacks.buckets": {"_wrap_reduction"},  # of RobustReducer
+    "byzflow_lightning.attacks.ddp": {"_failures"},  # of the robust strategy
     "byzflow.peers.mixer": {"_describe_operator", "_runner", "_buffer_names"},  # of its base class
     "byzflow.federation.rounds.aggregation": {"_loss_check"},  # of its own copy
     # Of byzflow's RobustReducer, and of its audit
