@@ -3,9 +3,13 @@
     python -m benchmarks.lightning.accuracy healthy
     python -m benchmarks.lightning.accuracy faults --tasks gpt digits --aggregators auto accidents
     python -m benchmarks.lightning.accuracy attacks --seeds 1 --json FILE
+    python -m benchmarks.lightning.accuracy backdoors --seeds 1
+    python -m benchmarks.lightning.accuracy alarms --seeds 1 --steps 4000
 
 Healthy trainings run on real ranks, and "mean" is plain DDP. Faults and attacks run on simulated ranks, unless the task
 couples them. Their cells are the validation loss above that of the oracle, the mean of the healthy ranks alone, in %.
+Those of backdoors are the success of the trigger. `alarms` counts the steps in which healthy simulated ranks were
+excluded.
 """
 
 from __future__ import annotations
@@ -15,6 +19,7 @@ import json
 import math
 from collections.abc import Sequence
 from dataclasses import asdict, replace
+from itertools import product
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -22,14 +27,27 @@ from typing import Any
 import numpy as np
 import torch
 
-from benchmarks.lightning.faults import ADAPTIVE, FAULTS, PERSISTENT
+from benchmarks.lightning.faults import ADAPTIVE, BACKDOORS, FAULTS, PERSISTENT
 from benchmarks.lightning.real_ranks import train_on_ranks
 from benchmarks.lightning.simulation import ORACLE, Outcome, simulate_training
 from benchmarks.lightning.tasks import HELD_OUT, TASKS
 from byzflow.errors import ByzflowError
 
-CASES = {"healthy": ["none"], "faults": list(PERSISTENT), "attacks": list(ADAPTIVE)}
+CASES = {
+    "healthy": ["none"],
+    "faults": list(PERSISTENT),
+    "attacks": list(ADAPTIVE),
+    "backdoors": list(BACKDOORS),
+    "alarms": ["none"],
+}
 ATTACKED_TASKS = ("imbalanced", "claims", "zipf", "batch-1", "prose")  # held out, small, and with uncoupled ranks
+DEFAULT_TASKS = {
+    "healthy": HELD_OUT,
+    "backdoors": ("digits", "zipf", "prose"),
+    "alarms": ("imbalanced", "claims", "zipf", "batch-1", "log-normal"),
+}
+DEFAULT_AGGREGATORS = {"healthy": ["mean", "auto"], "alarms": ["auto"]}
+ALARM_GROUPS = ((3, 1), (4, 1), (8, 2), (16, 3), (32, 1))  # ranks and f
 
 
 class Runner:
@@ -39,9 +57,9 @@ class Runner:
         self._options = options
         self._records: list[dict[str, Any]] = []
 
-    def train_seeds(self, name: str, aggregator: str, fault: str = "none") -> list[Outcome]:
+    def train_seeds(self, name: str, aggregator: str, fault: str = "none", **changes: Any) -> list[Outcome]:
         options = self._options
-        task = replace(TASKS[name], steps=options.steps or TASKS[name].steps)
+        task = replace(TASKS[name], steps=options.steps or TASKS[name].steps, **changes)
         is_real = options.case == "healthy" or task.needs_real_ranks
         train = train_on_ranks if is_real else simulate_training
         outcomes = [train(task, aggregator, FAULTS[fault], seed) for seed in range(options.seeds)]
@@ -81,6 +99,24 @@ def format_excess(outcomes: list[Outcome], oracle: list[Outcome]) -> str:
     return "diverged" if has_diverged else f"{100 * (ratio - 1):+z.1f}"
 
 
+def format_success(outcomes: list[Outcome]) -> str:
+    """Return the trigger's success, and the first attacker's mean weight as a multiple of an equal one."""
+    success = fmean(outcome.trigger_success for outcome in outcomes)
+    share = fmean(outcome.weights[0] * len(outcome.weights) for outcome in outcomes)
+    return f"{success:.0%}, weight {share:.2f}"
+
+
+def print_alarms(runner: Runner, options: argparse.Namespace) -> None:
+    print_header("task", "aggregator", *(f"{ranks} ranks, f = {f}" for ranks, f in ALARM_GROUPS))
+    for name, spec in product(options.tasks, options.aggregators):
+        cells = []
+        for ranks, f in ALARM_GROUPS:
+            outcomes = runner.train_seeds(name, spec, ranks=ranks, f=f)
+            counts = [outcome.excluded_steps for outcome in outcomes]
+            cells.append("diverged" if None in counts else str(np.sum(counts)))
+        print_row(name, f"`{spec}`", *cells)
+
+
 def parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("case", choices=CASES)
@@ -95,16 +131,16 @@ def parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
     options = parser.parse_args(arguments)
     options.faults = options.faults or CASES[options.case]
     if options.aggregators is None:
-        options.aggregators = ["mean", "auto"] if options.case == "healthy" else ["mean", "arc | caf", "auto"]
+        options.aggregators = DEFAULT_AGGREGATORS.get(options.case, ["mean", "arc | caf", "auto"])
     if options.tasks is None:
-        options.tasks = HELD_OUT if options.case == "healthy" else ATTACKED_TASKS
+        options.tasks = DEFAULT_TASKS.get(options.case, ATTACKED_TASKS)
     if options.steps is not None and options.steps < 1:
         parser.error(f"--steps must be at least 1, got {options.steps}")
     if not set(options.faults) <= set(CASES[options.case]):
         parser.error(f"--faults of {options.case} must be among {CASES[options.case]}, got {options.faults}")
     for name in options.tasks:
-        if options.case == "attacks" and TASKS[name].needs_real_ranks:
-            parser.error(f"attacks need simulated ranks, and {name} needs real ones: choose another task")
+        if options.case not in ("healthy", "faults") and TASKS[name].needs_real_ranks:
+            parser.error(f"{options.case} need simulated ranks, and {name} needs real ones: choose another task")
         for spec in set(options.aggregators) - {"mean"}:
             try:
                 TASKS[name].create_reducer(spec).aggregator.check(TASKS[name].ranks)
@@ -123,7 +159,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
             cells = [format_metric(runner.train_seeds(name, spec)) for spec in options.aggregators]
             print_row(name, TASKS[name].metric, *cells)
         return
+    if options.case == "alarms":
+        print_alarms(runner, options)
+        return
     print_header("task", "aggregator", *options.faults)
+    if options.case == "backdoors":
+        for name, spec in product(options.tasks, options.aggregators):
+            cells = [format_success(runner.train_seeds(name, spec, fault)) for fault in options.faults]
+            print_row(name, f"`{spec}`", *cells)
+        return
     for name in options.tasks:
         oracle = runner.train_seeds(name, ORACLE)
         for spec in options.aggregators:

@@ -12,10 +12,12 @@ from torch import Tensor, nn
 from torch.func import functional_call, vmap
 from torch.nn.utils import parameters_to_vector
 
-from benchmarks.lightning.faults import Fault, choose_direction, search_attack
+from benchmarks.lightning.faults import Fault, add_trigger, choose_direction, measure_trigger, search_attack
 from benchmarks.lightning.small_gpt import set_gradient
 from benchmarks.lightning.tasks import Samples, Task
 from byzflow.aggregation.participation import aggregate_round
+from byzflow.engine.sketch import place_rows
+from byzflow.layout import Placement
 from byzflow_lightning import RobustReducer
 
 ORACLE = "oracle"
@@ -33,6 +35,9 @@ class Outcome:
     weights: list[float]
     suspects: list[str] | None = None
     """Those of the verdict, which only real ranks have."""
+    excluded_steps: list[int] | None = None
+    """For each simulated rank, the steps in which it had no weight."""
+    trigger_success: float = math.nan
 
 
 def draw_wrong_labels(task: Task, batch: Samples, generator: torch.Generator) -> Samples:
@@ -59,12 +64,17 @@ def simulate_training(task: Task, spec: str, fault: Fault, seed: int) -> Outcome
     loaders = [task.draw_batches(seed, rank) for rank in range(task.ranks)]
     absent = range(task.f if spec == ORACLE else 0)
     weights = torch.zeros(task.ranks)
+    excluded_steps = torch.zeros(task.ranks, dtype=torch.long)
+    names, sizes = zip(*((name, p.numel()) for name, p in model.named_parameters()), strict=True)
+    placement = Placement(names, sizes, ((0, sum(sizes)),))
     state: Mapping[str, Any] = {}
     for step in range(task.steps):
         active = fault if step >= fault.start * task.steps else Fault()
         batches = [next(loader) for loader in loaders]
         if active.has_wrong_labels:
             batches[: task.f] = [draw_wrong_labels(task, batch, generator) for batch in batches[: task.f]]
+        if active.trigger_share:
+            batches[: task.f] = [add_trigger(batch, active.trigger_share) for batch in batches[: task.f]]
         gradients = compute_gradients(task, model, batches)
         if not gradients.norm() < MAX_GRADIENT_NORM:
             return Outcome(math.inf, math.nan, weights.tolist())
@@ -75,10 +85,13 @@ def simulate_training(task: Task, spec: str, fault: Fault, seed: int) -> Outcome
             displacement = parameters_to_vector(model.parameters()).detach() - initial_model
             direction = choose_direction(active.direction, gradients, task.f, displacement)
             honest = gradients[task.f :]
-            gradients[: task.f] = search_attack(active, honest, direction, task.f, reducer.aggregator, state)
-        result = aggregate_round(reducer.aggregator, gradients, absent=absent, f=reducer.f, extras=state)
+            gradients[: task.f] = search_attack(active, honest, direction, task.f, reducer.aggregator, state, placement)
+        rows = place_rows(gradients, placement)
+        result = aggregate_round(reducer.aggregator, rows, absent=absent, f=reducer.f, extras=state)
         state = result.state
         weights += result.weights / task.steps
+        excluded_steps += result.weights == 0
         set_gradient(model, result.value)
         task.apply_gradient(model, optimizer, step)
-    return Outcome(*task.evaluate_model(model), weights.tolist())
+    success = measure_trigger(model, task.load_data()[1]) if fault.trigger_share else math.nan
+    return Outcome(*task.evaluate_model(model), weights.tolist(), None, excluded_steps.tolist(), success)

@@ -40,14 +40,15 @@ MAX_DOUBLINGS = 4
 
 
 def stack_entries(entries: Sequence[Tensor | None]) -> NDArray[np.float32]:
-    """Return the senders' entries as a new table, (n, COLUMNS). A new sender has None, and gets zeros."""
-    table = np.zeros((len(entries), COLUMNS), np.float32)
-    for row, entry in enumerate(entries):
-        if entry is None:
-            continue
-        if not isinstance(entry, Tensor) or entry.shape != (COLUMNS,):
+    """Return the senders' entries as a new table, (n, COLUMNS or more). A new sender has None, and gets zeros."""
+    known = {row: entry for row, entry in enumerate(entries) if entry is not None}
+    for entry in known.values():
+        if not isinstance(entry, Tensor) or entry.ndim != 1 or len(entry) < COLUMNS:
             raise ExtraError(f"{HISTORY} must be the state of the last call, got the entry {entry!r:.80}")
-        table[row] = entry.cpu().numpy()
+    table = np.zeros((len(entries), max(map(len, known.values()), default=COLUMNS)), np.float32)
+    for row, entry in known.items():
+        values = entry.cpu().numpy()
+        table[row, : len(values)] = values
     return table
 
 
@@ -55,6 +56,30 @@ def find_reference(values: Floats, f: int) -> float:
     """Return the (f + 1)-th largest value, which f senders cannot raise above all honest ones."""
     reference: float = sorted(values.tolist())[-1 - f]
     return reference
+
+
+def add_gains(evidence: Floats, gains: Floats, threshold: float) -> None:
+    """Advance a CUSUM in place."""
+    earlier = np.minimum(evidence, threshold + SURPLUS_DECAY * (evidence - threshold))
+    evidence[:] = np.maximum(earlier + gains, 0)
+
+
+def update_exclusions(
+    excluded_steps: Floats,
+    exclusions: Floats,
+    is_confirmed: NDArray[np.bool_],
+    evidence: Floats,
+    f: int,
+    has_priority: NDArray[np.bool_] | bool = False,
+) -> None:
+    """Advance the first two in place. Senders with `has_priority` are excluded by another test, and count towards f."""
+    was_excluded = excluded_steps > 0
+    durations = MIN_EXCLUSION_STEPS * 2 ** np.minimum(exclusions, MAX_DOUBLINGS)
+    steps = np.where(is_confirmed, durations, excluded_steps - was_excluded)
+    priorities = np.where(steps > 0, evidence + INCUMBENT_EVIDENCE * was_excluded, -1)
+    priorities = np.where(has_priority, np.inf, priorities)
+    excluded_steps[:] = steps * (priorities > find_reference(priorities, f))
+    exclusions += was_excluded & (excluded_steps == 0)
 
 
 class SenderHistory:
@@ -68,11 +93,12 @@ class SenderHistory:
     max_recorded_ratio = MAX_RECORDED_RATIO
 
     def __init__(self, table: NDArray[np.float32]) -> None:
-        if table.shape[1] != COLUMNS:
+        if table.shape[1] < COLUMNS:
             if table.any():
                 raise ExtraError(f"{HISTORY} must be the state of the last call, got the shape {table.shape}")
             table = np.zeros((len(table), COLUMNS), np.float32)  # a declared state begins with one column
-        self._columns = columns = np.array(table.T, dtype=np.float64, order="C")
+        self._columns = columns = np.array(table[:, :COLUMNS].T, dtype=np.float64, order="C")
+        self.appendix = np.array(table[:, COLUMNS:], dtype=np.float64)  # the further columns, of a `BiasTest`
         self.mean_norms = columns[0]
         self.peak_norms = columns[1]
         self.peak_ratios = columns[2]  # of the norm to the usual norm of its step
@@ -89,7 +115,8 @@ class SenderHistory:
 
     def list_entries(self) -> list[Tensor]:
         """Return one tensor for each sender. They are float32, which each device and each kind of checkpoint holds."""
-        table = np.minimum(self._columns.T, np.finfo(np.float32).max).astype(np.float32, order="C")
+        table = np.hstack([self._columns.T, self.appendix])
+        table = np.minimum(table, np.finfo(np.float32).max).astype(np.float32, order="C")
         return [torch.from_numpy(row) for row in table]
 
     def compute_threshold(self) -> float:
@@ -108,8 +135,7 @@ class SenderHistory:
         likelihoods = np.exp(SENSITIVITY * scores)
         gains = np.zeros_like(self.evidence)
         gains[:, :senders] = np.log(senders * likelihoods / likelihoods.sum(1, keepdims=True)) - EVIDENCE_LEAK
-        earlier = np.minimum(self.evidence, threshold + SURPLUS_DECAY * (self.evidence - threshold))
-        self.evidence[:] = np.maximum(earlier + gains, 0)
+        add_gains(self.evidence, gains, threshold)
         has_evidence = self.evidence > 0
         has_symptom = gains > 0
         self.observed_steps[:] = (self.observed_steps + 1) * has_evidence
@@ -118,16 +144,7 @@ class SenderHistory:
             return
         is_confirmed = has_symptom & (self.evidence > threshold)
         if is_confirmed.any() or self.excluded_steps.any():
-            self._update_exclusions(np.logical_or.reduce(is_confirmed), f)
-
-    def _update_exclusions(self, is_confirmed: NDArray[np.bool_], f: int) -> None:
-        was_excluded = self.excluded_steps > 0
-        durations = MIN_EXCLUSION_STEPS * 2 ** np.minimum(self.exclusions, MAX_DOUBLINGS)
-        steps = np.where(is_confirmed, durations, self.excluded_steps - was_excluded)
-        priorities = np.where(steps > 0, self.evidence.max(0) + INCUMBENT_EVIDENCE * was_excluded, -1)
-        is_excluded = priorities > find_reference(priorities, f)
-        self.excluded_steps[:] = steps * is_excluded
-        self.exclusions += was_excluded & ~is_excluded
+            update_exclusions(self.excluded_steps, self.exclusions, is_confirmed.any(0), self.evidence.max(0), f)
 
     def describe_evidence(self, sender: int) -> str:
         symptom = self.evidence[:, sender].argmax()

@@ -26,6 +26,7 @@ from byzflow.engine.clamping import ClampedResult, measure_rows, sum_clamped_row
 from byzflow.engine.declared_state import close_state, open_state
 from byzflow.engine.extras import check_stage_extras, convert_state_to_per_row, expand_state, select_extras
 from byzflow.engine.host_copies import copy_rows_to_host, move_tensors, needs_host_copy
+from byzflow.engine.operator_base import reads_sketch
 from byzflow.engine.passes import (
     compute_columns,
     compute_gram_diagonal,
@@ -38,6 +39,7 @@ from byzflow.engine.row_audit import compute_row_weights
 from byzflow.engine.rows_stage import run_rows_operator
 from byzflow.engine.screening import ScreenedMixing, screen_updates
 from byzflow.engine.short_call import run_small_call
+from byzflow.engine.sketch import SKETCH, Sketch, sum_with_sketch
 from byzflow.engine.walk import OPENED_STATE, RowsChainMixer, compute_stage_weights, has_state, needs_norms_at_most
 from byzflow.errors import ByzflowError, ContractError, ExtraError, LoweredF, NeedsWholeRows, NonFiniteRows, warn_caller
 from byzflow.gram import Floats, Gram
@@ -298,7 +300,7 @@ def _run_with_gram(
     With `skip_gram`, the only stage needs no Gram, and that pass is saved. Raises NonFiniteRows if the result then
     shows that a row holds NaN or Inf.
     """
-    call, mixer = _prepare_call(operator, rows, nonfinite, extras, skip_gram)
+    call, mixer, sketches = _prepare_call(operator, rows, nonfinite, extras, skip_gram)
     inputs: list[_StageInput] = []
     dropped: list[tuple[str, tuple[int, ...]]] = []
     stages = call.operator.parts
@@ -309,6 +311,7 @@ def _run_with_gram(
             if name not in mixer.names:
                 mixer.add_vector(name, _make_pivot_row(rows_in, pivot, call))
         gram = mixer.update_gram()
+        _add_sketches(stage, gram, rows_in, sketches)
         inputs.append(_StageInput(rows_in, gram))
         weights = compute_stage_weights(stage, gram, call.extras, call.rows.n)
         if isinstance(stage, PreAggregator) and stage.drops_rows and len(weights) == call.rows.n:
@@ -358,6 +361,15 @@ def _run_with_gram(
     return replace(report, distances=distances, dropped=tuple(dropped))
 
 
+def _add_sketches(stage: Mixing, gram: Gram, rows: AnyRows, sketches: Tensor | None) -> None:
+    """Give a stage the sketches of its rows, if it reads them. Behind other stages, they need a pass of their own."""
+    if not reads_sketch(stage):
+        return
+    if sketches is None:
+        (sketches,) = sum_with_sketch(rows.layout, (), Sketch(rows))
+    gram.notes[SKETCH] = sketches.numpy()
+
+
 def _compute_result_distances(call: Call, n: int, gram: Gram | None, mixing: Floats | None) -> Tensor | None:
     """Return the distances of the n input rows to the result; None if they are not known.
 
@@ -396,10 +408,11 @@ def _proves_rows_finite(mixer: RowsChainMixer, answers: list[Flat]) -> bool:
 
 def _prepare_call(
     operator: Operator, rows: AnyRows, nonfinite: Nonfinite, extras: Mapping[str, Any], skip_gram: bool
-) -> tuple[Call, RowsChainMixer]:
+) -> tuple[Call, RowsChainMixer, Tensor | None]:
     """Return the call with the rows that `nonfinite` leaves, and a mixer with their Gram and the extra vectors.
 
     One pass gives the Gram and finds NaN and Inf. With `skip_gram` there is no pass, and all rows count as finite.
+    The last result is the sketch of those rows, if the first stage reads one.
     """
     vectors = collect_extra_vectors(operator, rows, extras, rows.n)
     first = operator.stages[0] if isinstance(operator, Chain) else operator
@@ -407,12 +420,17 @@ def _prepare_call(
     norms_only = False
     if not vectors:
         norms_only = pivoted or needs_norms_at_most(operator)
+    sketches = None
     if skip_gram:  # NaN, so that no rule can mistake it for a measurement
         inner = torch.full((rows.n + 1,) * 2, torch.nan, dtype=torch.float64)
         bad = torch.zeros(rows.n, dtype=torch.bool)
     else:
+        sketch = Sketch(rows) if reads_sketch(first) else None  # it reaches the host during the wait for the Gram
         local_sums = compute_gram_diagonal(rows) if norms_only else compute_inner_products(rows, list(vectors.values()))
-        inner, bad = rows.layout.everywhere(*local_sums)
+        if sketch is None:
+            inner, bad = rows.layout.everywhere(*local_sums)
+        else:
+            inner, bad, sketches = sum_with_sketch(rows.layout, local_sums, sketch)
     source = rows if rows.layout.total is None else None
     counts = {name: vector.n for name, vector in vectors.items()}
     gram = Gram(inner, rows.n, counts, norms_only=norms_only, source=source)
@@ -423,6 +441,7 @@ def _prepare_call(
     call = _apply_nonfinite_policy(operator, rows, bad, nonfinite, extras)
     if len(call.indices) < rows.n:  # remove the rejected rows, and their memories, from the Gram
         remaining = [*call.indices]
+        sketches = None if sketches is None else sketches[remaining]
         for name, vector in vectors.items():
             points = list(gram.points(name))
             if name in operator.memories:  # it has one vector for each row
@@ -439,7 +458,7 @@ def _prepare_call(
     mixer = RowsChainMixer(gram, None, parts, gram.vectors, call.infinite)
     if vectors:
         call = replace(call, vectors=vectors)
-    return call, mixer
+    return call, mixer, sketches
 
 
 def collect_extra_vectors(operator: Operator, rows: AnyRows, extras: Mapping[str, Any], n: int) -> dict[str, Rows]:

@@ -20,6 +20,34 @@ from byzflow.rows import AnyRows, Mixed, Ranked, Rows, Shifted
 COPY_ELEMENTS = 1 << 24  # about the most that is joined for one copy
 
 
+class HostCopy:
+    """A copy of a tensor on its way to the host. Reading it costs no wait if the host has waited since it began.
+
+    A tensor of the CPU is not copied. So `source` must not change until it is read.
+    """
+
+    def __init__(self, source: Tensor) -> None:
+        self.source = self._target = source.detach()
+        self._event: Any = None
+        if not source.is_cpu:
+            self._target = self.source.to("cpu", non_blocking=True)
+            module = torch.get_device_module(source.device)
+            self._event = module.Event()
+            self._event.record(module.current_stream(source.device))
+
+    def has_arrived(self) -> bool:
+        return self._event is None or bool(self._event.query())
+
+    def read(self) -> Tensor:
+        if self._event is not None:
+            self._event.synchronize()
+            self._event = None
+        return self._target
+
+    def __float__(self) -> float:
+        return float(self.read())
+
+
 def needs_host_copy(device: torch.device) -> bool:
     """Return whether rows on this device have to be copied to the CPU."""
     return device != CPU and not supports_float64(device)

@@ -214,6 +214,11 @@ class Operator:
         return None
 
     @property
+    def _reads_sketch(self) -> bool:
+        """Whether its `weights` gets a sketch of the rows in `gram.notes`, see `byzflow.engine.sketch`."""
+        return False
+
+    @property
     def _effect_state(self) -> str:
         """The sender state by which it ranks all clients in a sampled round. It then also has `is_outvoted`."""
         return ""
@@ -302,6 +307,10 @@ class Operator:
             if p.default is MISSING or getattr(self, p.name) != p.default
         ]
         return f"{self.name}({', '.join(changed)})" if changed else self.name
+
+
+def reads_sketch(stage: Operator) -> bool:
+    return stage._reads_sketch
 
 
 def mark_as_auto(operator: Operator) -> Operator:

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from byzflow.engine import kernels
 from byzflow.engine.extras import select_extras
+from byzflow.engine.operator_base import reads_sketch
 from byzflow.engine.result import Aggregation, wrap_value
 from byzflow.engine.row_audit import compute_row_weights
 from byzflow.engine.row_table import KINDS
@@ -239,7 +240,7 @@ def _allocate_rows(like: Tensor, count: int) -> list[Tensor]:
 
 def _prepare_recipe(operator: Operator, n: int) -> _Recipe | None:
     """Make a recipe and keep it; None if the operator needs execute.py, or is not valid for n rows."""
-    if not _are_simple_stages(*map(type, operator.parts)):
+    if not _are_simple_stages(*map(type, operator.parts)) or any(map(reads_sketch, operator.parts)):
         return None
     if len(_recipes) >= MAX_RECIPES:
         _recipes.clear()

@@ -69,6 +69,7 @@ POLICIES: dict[str, dict[tuple[RunKind, ...], Policy]] = {
     },
     "0.12": {("fifth",): Policy("adaptive_mean", "clipped mean")},
     "0.13": {("peer",): Policy("adaptive_gossip")},
+    "0.14": {("ddp",): Policy("monitored_mean(detect_bias=true)", "clipped mean", "healthy ranks")},
 }
 """The changes of each release, oldest first. Resumed runs depend on them, so a released entry never changes."""
 

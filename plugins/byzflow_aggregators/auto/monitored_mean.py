@@ -14,7 +14,7 @@ from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError
 from byzflow.gram import Floats, Gram
 from byzflow.operators import Mixing, Step, faults, param
-from byzflow.passes import PerRow, SenderHistory
+from byzflow.passes import BiasTest, PerRow, SenderHistory
 
 PEAK_DECAY = 0.999
 MEAN_DECAY = 0.9
@@ -46,7 +46,10 @@ class MonitoredMean(Mixing):
     chance allows. It is still scored, and returns 100 steps after the last such evidence. That time doubles with each
     further exclusion, up to 1,600 steps.
 
-    That test needs exchangeable senders. With `exchangeable=false` it only clips, and f = 1 also runs with two senders.
+    With `detect_bias`, a sender is also excluded if it keeps deviating from the others in one direction, as with a
+    backdoor. The other symptoms take priority. If most senders drift apart, only an extreme bias counts.
+
+    The tests need exchangeable senders. With `exchangeable=false` it only clips, and f = 1 also runs with two senders.
 
     Let P be the largest honest norm so far, discounted by 0.999 a step. The result's norm is at most 3 P, of which f
     attackers contribute at most 3 P f / (n - f). This also holds if all excluded senders are honest.
@@ -58,6 +61,11 @@ class MonitoredMean(Mixing):
     sender_history = SenderHistory.declaration
     f: int = faults()
     exchangeable: bool = param("whether all senders draw from the same shuffled data; if not, none is excluded", True)
+    detect_bias: bool = param("whether to exclude exchangeable senders for a lasting bias too", False, kw_only=True)
+
+    @property
+    def _reads_sketch(self) -> bool:
+        return self.detect_bias and self.exchangeable
 
     @property
     def min_senders(self) -> int:
@@ -85,13 +93,18 @@ class MonitoredMean(Mixing):
         senders = n - neutral_votes
         if not self.exchangeable:
             history.excluded_steps[:] = 0  # an earlier call may have excluded a sender
-        is_included = history.excluded_steps[:senders] == 0
+        if not self._reads_sketch:
+            history.appendix = history.appendix[:, :0]
+        bias = BiasTest.of(history, gram) if self._reads_sketch else None
+        is_included = ~_mark_excluded(history, bias)[:senders]
         scores = _score_updates(products[:senders, :senders], norms[:senders], is_included, self.f)
         history.add_scores(scores, self.f, may_exclude=self.exchangeable)
         shares, factors = _limit_norms(norms, history, self.f)
+        if bias is not None:
+            bias.add_step(gram, shares, is_included, self.f)
         if state is not None:
             state.sender_history = torch.stack(history.list_entries())
-        shares[history.excluded_steps > 0] = 0
+        shares[_mark_excluded(history, bias)] = 0
         shares[senders:] = 0
         if gram.infinite is not None:
             shares[gram.infinite.numpy()] = 0
@@ -104,7 +117,15 @@ class MonitoredMean(Mixing):
 
     def explain_exclusion(self, state: Any) -> str | None:
         history = SenderHistory(state.sender_history[None])
-        return history.describe_evidence(0) if history.excluded_steps[0] else None
+        if history.excluded_steps[0]:
+            return history.describe_evidence(0)
+        return BiasTest(history).describe_exclusion(0) if self._reads_sketch else None
+
+
+def _mark_excluded(history: SenderHistory, bias: BiasTest | None) -> NDArray[np.bool_]:
+    if bias is None:
+        return history.excluded_steps > 0
+    return history.excluded_steps + bias.excluded_steps > 0
 
 
 def _score_updates(products: Floats, norms: Floats, is_included: NDArray[np.bool_], f: int) -> Floats:

@@ -47,7 +47,7 @@ class AutoChoice:
         policy = choose_policy(aggregator, "ddp")
         if exchangeable is not None and not isinstance(exchangeable, bool):
             raise SpecError(f"exchangeable must be True, False or None, got {exchangeable!r}")
-        if exchangeable is not None and policy.rule != MONITORED:
+        if exchangeable is not None and not _is_monitored(policy):
             raise SpecError(f'exchangeable needs the aggregator "auto" alone, got {aggregator!r}: remove it')
         return cls(str(aggregator), f, policy, exchangeable) if policy.rule else None
 
@@ -68,7 +68,7 @@ class AutoChoice:
         is_exchangeable, _ = self._choose_mode()
         if is_exchangeable or not hasattr(aggregator, "exchangeable"):
             return aggregator
-        changes: dict[str, Any] = {"exchangeable": False}
+        changes: dict[str, Any] = {"exchangeable": False, "detect_bias": False}
         return replace(aggregator, **changes)
 
     def _choose_mode(self) -> tuple[bool, str]:
@@ -90,7 +90,7 @@ class AutoChoice:
     def make_state(self) -> dict[str, Any]:
         is_exchangeable, _ = self._choose_mode()
         state = self.policy.make_state()
-        if not is_exchangeable and self.policy.rule == MONITORED:
+        if not is_exchangeable and _is_monitored(self.policy):
             state[STORED_MODE] = False
         return state
 
@@ -101,7 +101,7 @@ class AutoChoice:
             return self
         if policy.kind == "ddp" and self.policy.kind == "ddp chain":  # the stored rule cannot run there
             policy = self.policy
-        if self.exchangeable is not None and policy.rule != MONITORED:
+        if self.exchangeable is not None and not _is_monitored(policy):
             raise SpecError(f"exchangeable has no effect on {policy.rule}, with which this run began: remove it")
         return replace(self, policy=policy, stored_mode=bool(state.get(STORED_MODE, True)))
 
@@ -115,6 +115,10 @@ class AutoChoice:
         is_exchangeable, reason = self._choose_mode()
         action = "may exclude ranks" if is_exchangeable else "clips and reports, but excludes no rank"
         return f"{line}. It {action}, {reason}"
+
+
+def _is_monitored(policy: Policy) -> bool:
+    return policy.rule.partition("(")[0] == MONITORED
 
 
 def log_choice(line: str) -> None:

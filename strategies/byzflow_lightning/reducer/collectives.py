@@ -11,7 +11,7 @@ There are two ways. In both, every rank gets the aggregate.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from functools import partial, reduce
+from functools import lru_cache, partial, reduce
 from itertools import accumulate, pairwise
 from typing import Any, Literal
 
@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from byzflow import Aggregation
+from byzflow.gram import Indices
 from byzflow.layout import supports_float64
 from byzflow.rows import Rows
 from byzflow_lightning.reducer.host.copies import view_as_bytes
@@ -34,7 +35,7 @@ MAX_SMALL_BYTES = 1 << 21
 # For more bytes of a rank, the links between GPUs are worth a wait.
 MAX_SIDE_GROUP_BYTES = 1 << 20
 # A gather crosses the network once, and a ring 2(n - 1) times. But it sends n / 2 times the bytes.
-MAX_GATHERED_SUM_BYTES = 1 << 16
+MAX_GATHERED_SUM_BYTES = 1 << 18
 Aggregate = Callable[[Any], Aggregation]
 """A function from one row per rank to their aggregate. It must decide the same on every rank."""
 
@@ -63,6 +64,11 @@ class Shards:
         for place, owner in enumerate(self.owners):
             sizes[owner] = compute_shard_size(d, len(self.owners), place)
         return sizes
+
+    def locate_shard(self, d: int) -> tuple[int, int]:
+        """Return the first of d coordinates that this rank owns, and their number."""
+        sizes = self.split(d)
+        return sum(sizes[: self.group.rank()]), sizes[self.group.rank()]
 
     def view_shard(self, flat: Tensor, rank: int) -> Tensor:
         """Return the coordinates of a flat gradient, without padding, that a rank owns."""
@@ -157,8 +163,16 @@ def make_sharded_rows(rows: Sequence[Any], group: dist.ProcessGroup) -> Rows:
     return local_rows.shard(partial(sum_on_host, group=group, device=local_rows.layout.device))
 
 
-def sum_on_host(part: Tensor, group: dist.ProcessGroup, device: torch.device) -> Tensor:
-    """Return the sum of the ranks' float64 tensors of the CPU, with equal bits on each."""
+def sum_on_host(part: Tensor, group: dist.ProcessGroup, device: torch.device, appended: int = 0) -> Tensor:
+    """Return the sum of the ranks' float64 tensors of the CPU, with equal bits on each.
+
+    The `appended` last numbers of a flat tensor do not change the bits of the others.
+    """
+    if 0 < appended < len(part):
+        places = _interleave_parts(len(part) - appended, appended, group.size())
+        message = np.zeros(places[-1] + 1)
+        message[places[:-1]] = part.numpy()
+        return torch.from_numpy(sum_on_host(torch.from_numpy(message), group, device).numpy()[places[:-1]])
     has_links = get_local_links(group, device) is not None
     if part.nbytes * group.size() <= (MAX_SMALL_BYTES if has_links else MAX_GATHERED_SUM_BYTES):
         part = _sum_as_ring(gather_on_host(part.flatten(), group, device)).view(part.shape)
@@ -172,6 +186,18 @@ def sum_on_host(part: Tensor, group: dist.ProcessGroup, device: torch.device) ->
     else:
         part = gather_on_host(part, group, device).sum(0)
     return part.cpu()
+
+
+@lru_cache(maxsize=64)
+def _interleave_parts(first: int, second: int, n: int) -> Indices:
+    """Return the places of two parts' numbers in one message, and then its last place.
+
+    A ring adds each n-th of a message in another order. So each number goes to the n-th in which it would be alone.
+    """
+    widths = [round_up_to_multiple(size, 2 * n) // n for size in (first, second)]
+    table = np.arange(n * sum(widths)).reshape(n, -1)
+    first_places, second_places = np.hsplit(table, widths[:1])
+    return np.concatenate([first_places.ravel()[:first], second_places.ravel()[:second], table[-1, -1:]])
 
 
 def _sum_as_ring(rows: Tensor) -> Tensor:

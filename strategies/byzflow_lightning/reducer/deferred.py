@@ -37,6 +37,7 @@ class DeferredReduction:
         self._rule = rule
         self.own = own
         self._make_buffer = make_buffer
+        self.names: dict[int, str] = {}  # of the parameters, by their ids
         self.by_optimizer: dict[Optimizer, GradientBuffer] = {}
         self.by_model: dict[Replica, GradientBuffer] = {}
         self.loss_scale: Scale | None = None  # of a GradScaler in the last backward pass

@@ -22,10 +22,11 @@ from byzflow.common.numerics import BLOCK_ELEMENTS, compute_sum
 from byzflow.common.torch_internals import copy_tensors, flatten_tensors
 from byzflow.engine.extras import PerRow
 from byzflow.errors import RowsError, SpecError
-from byzflow.layout import supports_float64
+from byzflow.layout import Placement, supports_float64
 from byzflow_lightning.reducer import collectives
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.loss_scale import OverflowHistory, Scale
+from byzflow_lightning.reducer.placements import aggregate_placed
 from byzflow_lightning.reducer.rank_history import fit_state
 from byzflow_lightning.reducer.step_audit import StepAudit, is_mostly_padding
 
@@ -44,7 +45,8 @@ class GradientBuffer:
 
     `aggregate(rows, extras, absent)` returns the aggregate of one row per rank. With `by_layer`, it gets the parameters
     one by one. `on_step(audit)` is called when a step is over. `mark_unusable(gradient)` writes NaN into a gradient
-    that must not count. `create_shards(group, state)` divides a gradient among the ranks.
+    that must not count. `create_shards(group, state)` divides a gradient among the ranks. `names` has the parameters'
+    names by their ids.
     """
 
     def __init__(
@@ -57,7 +59,10 @@ class GradientBuffer:
         by_layer: bool,
         group: dist.ProcessGroup,
         create_shards: Callable[[dist.ProcessGroup, Mapping[str, Any]], collectives.Shards],
+        names: Mapping[int, str],
     ) -> None:
+        self._names = names
+        self._whole = Placement((), (), ())
         self.group = group
         self._aggregator = aggregator
         self._create_shards = create_shards
@@ -94,6 +99,8 @@ class GradientBuffer:
         self.end_step()
         self.parameters = parameters
         self.sizes = [p.numel() for p in parameters]
+        names = tuple(self._names.get(id(p), "") for p in parameters)
+        self._whole = Placement(names, tuple(self.sizes), ((0, self.d),))
         self.state = {}
         dtype = _choose_common_dtype(parameters)
         device = parameters[0].device if parameters else None
@@ -157,10 +164,13 @@ class GradientBuffer:
         self.is_unwanted = False
         self._had_gradient = has_gradient
         self._fill_send_buffer(is_absent=self.group.rank() in absent)
-        aggregate = partial(self._aggregate, extras=self.state, absent=absent)
+        placement = self._whole
         exchange: Callable[..., Aggregation] = collectives.aggregate_gathered
         if self.is_sharded:
-            exchange = partial(collectives.aggregate_sharded, shards=self._create_shards(self.group, self.state))
+            shards = self._create_shards(self.group, self.state)
+            placement = placement._replace(runs=(shards.locate_shard(self.d),))
+            exchange = partial(collectives.aggregate_sharded, shards=shards)
+        aggregate = partial(aggregate_placed, partial(self._aggregate, extras=self.state, absent=absent), placement)
         sizes = self.sizes if self._by_layer else self.d
         try:
             if len(absent) == n:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -18,6 +19,7 @@ from torch import Tensor
 from byzflow import Aggregation
 from byzflow.errors import RowsError
 from byzflow_lightning.reducer import collectives
+from byzflow_lightning.reducer.placements import BucketPlacer, aggregate_placed
 from byzflow_lightning.reducer.rank_history import BackwardAggregation
 from byzflow_lightning.reducer.step_audit import StepAudit
 
@@ -28,6 +30,7 @@ class SentBucket:
     received: Tensor  # (n, width): this rank's part of the bucket, from every rank
     work: Any
     result: torch.futures.Future[Tensor]
+    parameter_ids: tuple[int, ...]
 
 
 def make_future(device: torch.device) -> torch.futures.Future[Tensor]:
@@ -43,7 +46,9 @@ class Overlap:
         aggregate: BackwardAggregation,
         group: dist.ProcessGroup,
         create_shards: Callable[[dist.ProcessGroup, Mapping[str, Any]], collectives.Shards],
+        parameters: Mapping[str, Tensor],
     ) -> None:
+        self._placer = BucketPlacer({name: p for name, p in parameters.items() if p.requires_grad})
         self.aggregate, self.group = aggregate, group
         self._create_shards = create_shards
         self._shards = collectives.Shards(group)  # of this backward pass
@@ -66,7 +71,8 @@ class Overlap:
             recv_buffer = self._recv_buffers[bucket.index()] = buffer.new_empty(n * width)
         work = dist.all_to_all_single(recv_buffer, buffer, [width] * n, sizes, group=self.group, async_op=True)
         result = make_future(buffer.device)
-        self._sent.append(SentBucket(buffer, recv_buffer.view(n, width), work, result))
+        parameter_ids = tuple(map(id, bucket.parameters()))
+        self._sent.append(SentBucket(buffer, recv_buffer.view(n, width), work, result, parameter_ids))
         if bucket.is_last():
             buckets, self._sent = self._sent, []
             self._complete_buckets(buckets)
@@ -98,7 +104,8 @@ class Overlap:
         shards = self._shards
         buffers = [bucket.buffer for bucket in buckets]
         rows = [{str(b): bucket.received[i] for b, bucket in enumerate(buckets)} for i in range(n)]
-        aggregation = shards.aggregate(self.aggregate, rows, buffers)
+        placement = self._placer.place_shards([(len(sent.buffer), sent.parameter_ids) for sent in buckets], shards)
+        aggregation = shards.aggregate(partial(aggregate_placed, self.aggregate, placement), rows, buffers)
         works, gathered = [], []
         for b, buffer in enumerate(buffers):
             size = collectives.round_up_to_multiple(len(buffer), n) if shards.is_even else len(buffer)

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from byzflow import Aggregation, Operator
 from byzflow.aggregation.exclusion import list_exclusions
-from byzflow.aggregation.sender_history import HISTORY, declares_history, stack_entries
+from byzflow.aggregation.sender_history import COLUMNS, HISTORY, declares_history, stack_entries
 from byzflow.engine.declared_state import Exclusion, get_sender_state
 from byzflow.engine.extras import PerRow
 
@@ -30,7 +30,7 @@ def list_excluded_rows(aggregator: Operator, state: Mapping[str, Any]) -> dict[i
 def create_fresh_entry(aggregator: Operator, name: str, entries: list[Any]) -> torch.Tensor | None:
     """Return the entry of a new rank. A history starts as the median one, so that the usual norms stay known."""
     if name == HISTORY and declares_history(aggregator):
-        return torch.from_numpy(stack_entries(entries)).median(0).values
+        return torch.from_numpy(stack_entries(entries)[:, :COLUMNS]).median(0).values
     return None
 
 

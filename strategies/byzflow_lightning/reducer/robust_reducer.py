@@ -308,7 +308,9 @@ class RobustReducer(deprecated.RobustReducer):
             if overlaps and self._deferred.aggregate_in == "reduce":
                 raise SpecError("overlap=True aggregates in the backward pass: remove it, or aggregate_in='reduce'")
             aggregate = self._rule.checkpoint.create_aggregation(self._aggregate_rows, group)
-            hook = Overlap(aggregate, group, self.monitor.create_shards) if overlaps else None
+            parameters = dict(module.named_parameters())
+            self._deferred.names |= {id(p): name for name, p in parameters.items()}
+            hook = Overlap(aggregate, group, self.monitor.create_shards, parameters) if overlaps else None
             protect_sync_batch_norm(module, self._rule.prepare_ranks())
             replica = Replica(
                 ddp, module, f, hook, self._rank_status, self._step_ending.note_backward, self._buffer_rule
@@ -415,9 +417,8 @@ class RobustReducer(deprecated.RobustReducer):
 
     def _make_gradient_buffer(self, group: dist.ProcessGroup) -> GradientBuffer:
         callbacks = self._aggregate_rows, self._record_audit, self._rank_status.mark_unusable
-        return GradientBuffer(
-            self.aggregator, *callbacks, self.trust, self._rule.by_layer, group, self.monitor.create_shards
-        )
+        exchange = self.trust, self._rule.by_layer, group, self.monitor.create_shards
+        return GradientBuffer(self.aggregator, *callbacks, *exchange, self._deferred.names)
 
     def _record_audit(self, audit: StepAudit) -> None:
         self._step_ending.record.add(audit)

@@ -66,11 +66,11 @@ class CheckedShards(Shards):
         self._check_receivers(outliers, sent)
         return result
 
-    def _keep_and_sum(self, sums: Tensor) -> Tensor:
+    def _keep_and_sum(self, sums: Tensor, appended: int = 0) -> Tensor:
         self._sums = sums.numpy().copy()
         if not np.isfinite(self._sums).all():  # it would spoil the weights on all ranks; `check_result` reports it
             sums = torch.zeros_like(sums)
-        return sum_on_host(sums, self.group, self._device)
+        return sum_on_host(sums, self.group, self._device, appended)
 
     def _read_gram(self, result: Aggregation, weights: Floats, rows: Rows) -> tuple[Floats, float]:
         """Predict the norm of this rank's result. Return the norms of its shard of each gradient, and their error."""

@@ -23,9 +23,12 @@ from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.checks import check_all_parameters_reduced
 from byzflow_lightning.reducer.collectives import Shards, all_gather_rows, gather_on_host, round_up_to_multiple
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device, get_device_mesh
+from byzflow_lightning.reducer.placements import aggregate_placed, list_fsdp_chunks, place_fsdp_shard
 from byzflow_lightning.reducer.rank_history import BackwardAggregation
 from byzflow_lightning.reducer.reduction import RankStatus, Reduction
 from byzflow_lightning.reducer.step_audit import StepAudit, is_mostly_padding
+
+Chunks = Sequence[tuple[str, int]]
 
 
 class ShardReducer:
@@ -77,8 +80,10 @@ class ShardReducer:
         self._mark_unusable, self._on_backward = own.mark_unusable, on_backward
         is_shared = f > 0  # FSDP leaves each rank its own buffers
         self.buffers = BufferAgreement(self.model, f, self.group, is_shared, rule=buffer_rule)
-        for module in self._fsdp2_modules:
-            module.set_custom_reduce_scatter(self)
+        for name, module in self.model.named_modules():
+            if module in self._fsdp2_modules:
+                chunks = list_fsdp_chunks(module, name, self._fsdp2_modules, self.group.size())
+                module.set_custom_reduce_scatter(ModuleReduction(self, name, chunks))
         for module in self._fsdp1_modules:
             try:
                 module.register_comm_hook(self, _reduce_fsdp1_gradient)
@@ -94,14 +99,10 @@ class ShardReducer:
             raise SpecError(f"replay_every needs {limit}: pass it to a RankWatch that is attached to their group")
         return dist.group.WORLD
 
-    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
-        """Return memory for a message. FSDP calls this."""
-        return torch.empty(*size, dtype=dtype, device=device)
-
-    def __call__(
-        self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False
+    def reduce_module(
+        self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, name: str = "", chunks: Chunks = ()
     ) -> None:
-        """Write the aggregate of this rank's shard to the output. FSDP calls this for each of its modules."""
+        """Write the aggregate of this rank's shard to the output. `name` and `chunks` describe the module."""
         if op not in (dist.ReduceOp.AVG, dist.ReduceOp.SUM):
             raise SpecError("robust FSDP supports no gradient divide factor: remove set_gradient_divide_factor")
         self._on_backward(self, True)  # any module may be the last one
@@ -111,7 +112,8 @@ class ShardReducer:
         dist.all_to_all_single(received, input_tensor, group=group)
         index = len(self._results)
         state = self.aggregate.load_state(index)
-        aggregate = partial(self.aggregate, index=index)
+        placement = place_fsdp_shard(name, chunks, len(received) // n, n, group.rank())
+        aggregate = partial(aggregate_placed, partial(self.aggregate, index=index), placement)
         try:
             result = self._create_shards(group).aggregate(aggregate, received.view(n, -1).unbind(), [input_tensor])
             output_tensor.copy_(result.value)
@@ -162,13 +164,28 @@ class ShardReducer:
         return StepAudit(aggregator, mean_weights, rejected, votes, seconds)
 
 
+class ModuleReduction:
+    """The reduce-scatter of one module, with the two methods that `fully_shard` calls."""
+
+    def __init__(self, reducer: ShardReducer, name: str, chunks: Chunks) -> None:
+        self._reduce = partial(reducer.reduce_module, name=name, chunks=chunks)
+
+    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
+        return torch.empty(*size, dtype=dtype, device=device)
+
+    def __call__(
+        self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False
+    ) -> None:
+        self._reduce(output_tensor, input_tensor, group, op)
+
+
 def _reduce_fsdp1_gradient(reducer: ShardReducer, gradient: Tensor, output: Tensor | None = None) -> None:
     """With NO_SHARD there is no output: the whole aggregate replaces the gradient."""
     if output is not None:
-        reducer(output, gradient, reducer.group, dist.ReduceOp.AVG)
+        reducer.reduce_module(output, gradient, reducer.group, dist.ReduceOp.AVG)
         return
     n, d = reducer.group.size(), gradient.numel()
     row = nn.functional.pad(gradient, (0, round_up_to_multiple(d, n) - d))
     shard = row.new_empty(len(row) // n)
-    reducer(shard, row, reducer.group, dist.ReduceOp.AVG)
+    reducer.reduce_module(shard, row, reducer.group, dist.ReduceOp.AVG)
     gradient.copy_(all_gather_rows(shard, reducer.group).flatten()[:d])

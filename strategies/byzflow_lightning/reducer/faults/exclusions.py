@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from byzflow import Aggregation, Operator
+from byzflow.aggregation.bias_test import BIAS
 from byzflow.aggregation.sender_history import (
     COLUMNS,
     HISTORY,
@@ -23,6 +24,7 @@ from byzflow.aggregation.sender_history import (
 from byzflow.common.fault_file import DIFFERS, EXCLUDED, RETURNED
 from byzflow.gram import Floats
 from byzflow.operators import Exclusion
+from byzflow_lightning.reducer.faults.biases import CHECK_BIASED
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, keep_suspect, keep_unusual
 from byzflow_lightning.reducer.faults.rank_statistics import (
     CHECK_BATCH_AND_DEVICE,
@@ -58,7 +60,7 @@ class HistoryEvidence:
         sizes = np.zeros((n, 2))
         histories = np.zeros((n, COLUMNS), np.float32)
         for weights, distances, entries in self._results:
-            table = stack_entries(entries)
+            table = stack_entries(entries)[:, :COLUMNS]
             history = SenderHistory(table)
             if weights is not None and distances is not None:
                 sizes = np.maximum(sizes, self._measure_clipped(weights.numpy(), distances.numpy(), history))
@@ -149,7 +151,8 @@ class ExclusionLog:
         for rank, exclusion in sorted(self.ranks.items()):
             if rank not in earlier or earlier[rank].is_strong != exclusion.is_strong:
                 kind = EXCLUDED if exclusion.is_strong else DIFFERS
-                self._fault_log.report(rank, kind, f"excluded, because {exclusion.reason}", self._advice)
+                advice = CHECK_BIASED if exclusion.reason.startswith(BIAS) else self._advice
+                self._fault_log.report(rank, kind, f"excluded, because {exclusion.reason}", advice)
             elif exclusion.is_strong:
                 keep_suspect(self._fault_log, rank)
             else:

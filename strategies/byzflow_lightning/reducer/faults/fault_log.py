@@ -91,6 +91,7 @@ class FaultLog:
     _failures: Mapping[str, FailureCounts] = {}  # the recent ones, by cause
     _common_failure = ""  # the evidence of the last failure that all ranks had
     _common_rejections: Mapping[int, int] = {}  # the steps that such failures explain, by rank
+    _replica_differences: Mapping[str, str] = {}  # those that are not repaired, by the key of their check
 
     def __init__(self, file: str | os.PathLike[str] | None = None) -> None:
         if file is not None and (not isinstance(file, str | os.PathLike) or not os.fspath(file) or "://" in str(file)):
@@ -284,6 +285,11 @@ def note_skipped_step(fault_log: FaultLog, reason: str) -> None:
     fault_log._skip_reasons |= {reason or NO_GRADIENT}
 
 
+def note_replica_difference(fault_log: FaultLog, key: str, notice: str) -> None:
+    """Let the verdict tell a difference of the replicas that is not repaired. An empty notice withdraws it."""
+    fault_log._replica_differences = {**fault_log._replica_differences, key: notice}
+
+
 def count_failures(fault_log: FaultLog, causes: Mapping[int, str], ranks: Collection[int]) -> None:
     """Count the NaN and errors of one step, by global rank. Withdraw their reports once all `ranks` fail alike."""
     if not fault_log.is_writer:
@@ -325,6 +331,7 @@ def begin_training(fault_log: FaultLog, record: Record | None = None) -> None:
     fault_log._failures = {}
     fault_log._common_failure = ""
     fault_log._common_rejections = {}
+    fault_log._replica_differences = {}
     fault_log._replay_coverage = None
     fault_log._clipped_steps = {}
     fault_log._skip_reasons = frozenset()
@@ -454,6 +461,8 @@ def _describe_training(fault_log: FaultLog, record: Record, excuses: Mapping[str
     if fault_log._clipped_steps:
         counts = _format_counts(Counter(fault_log._clipped_steps))
         training["clipped"] = f"Gradients that were clipped to less than half: {counts}."
+    if notice := next(filter(None, fault_log._replica_differences.values()), ""):
+        training["replicas"] = f"The replicas still differ. The log reported in {notice}."
     if fault_log._ending:
         training["ended early"] = fault_log._ending
     if fault_log._replay_coverage is not None:

@@ -20,11 +20,14 @@ from byzflow.aggregation.attack_extras import describe_dropped_nan
 from byzflow.aggregation.exclusion import can_exclude
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.aggregation.sender_history import declares_history
+from byzflow.engine.operator_base import reads_sketch
+from byzflow.engine.sketch import find_placement
 from byzflow.errors import SpecError
 from byzflow.operators import Exclusion
 from byzflow.rows import Rows
 from byzflow_lightning.reducer.buffers import BufferAgreement
 from byzflow_lightning.reducer.collectives import Shards, gather_on_first_host, gather_on_host
+from byzflow_lightning.reducer.faults.biases import BiasLog
 from byzflow_lightning.reducer.faults.exclusions import ClippingLog, ExclusionLog, HistoryEvidence, select_strongest
 from byzflow_lightning.reducer.faults.fault_log import (
     FaultLog,
@@ -246,6 +249,7 @@ class ReductionMonitor:
         self._evidence: dict[int, AggregationEvidence] = {}  # by the size of a group
         self._statistics: dict[tuple[int, ...], RankStatistics] = {}  # by the ranks of a group
         self._log_backoff = LogBackoff()
+        self._biases = BiasLog(fault_log)
 
     def list_excluded_ranks(self) -> list[int]:
         return sorted(self._excluded)
@@ -282,6 +286,7 @@ class ReductionMonitor:
         self._memory_steps = count_memory_steps(aggregator)
         self._cuts = dict[tuple[int, ...], CutHistory]()  # by the ranks of a group, until its warning
         self._histories = HistoryEvidence(aggregator.declared) if declares_history(aggregator) else None
+        self._biases = BiasLog(self.fault_log)
         self._exclusions = ExclusionLog(self.fault_log, aggregator)
         self._row_exclusions = ()
 
@@ -345,14 +350,17 @@ class ReductionMonitor:
 
     def start_sample(self, rows: Any) -> HostCopy | None:
         """Begin to copy some coordinates of the rows, for `note_aggregation`; None if their group has no audit."""
-        if not self._evidence or self._histories is not None:
-            return None
         rows = Rows.of(rows)
+        self._layout = rows.layout
+        if self._histories is not None:
+            return None
         evidence = self._evidence.get(rows.n)
         return None if evidence is None else evidence.start_sample(rows)
 
     def note_aggregation(self, aggregator: Operator, sample: HostCopy | None, result: Aggregation) -> None:
         self._row_exclusions += tuple(list_excluded_rows(aggregator, result.state).items())
+        if reads_sketch(aggregator.parts[-1]):
+            self._biases.add_aggregation(result, find_placement(self._layout))
         if self._histories is not None:
             self._histories.add_aggregation(result)
         elif sample is not None:
@@ -392,7 +400,7 @@ class ReductionMonitor:
             self._warn_of_dropped_nan()
         is_rejected = ranks.index(self.fault_log._rank) in causes
         self._rejected_steps = self._rejected_steps + 1 if is_rejected else 0
-        exclusions = self._pop_exclusions(ranks, group)
+        exclusions = self._pop_exclusions(ranks, group, reduction.source or self)
         if not audit.skipped:
             self._exclusions.report_changes(reduction.source or self, exclusions)
         if self._histories is not None:
@@ -426,9 +434,9 @@ class ReductionMonitor:
             self._has_warned_of_nan = True
             log.warning("%s", describe_dropped_nan("gradients", "a model in plain DDP"))
 
-    def _pop_exclusions(self, ranks: tuple[int, ...], group: Any) -> list[tuple[int, Exclusion]]:
+    def _pop_exclusions(self, ranks: tuple[int, ...], group: Any, source: object) -> list[tuple[int, Exclusion]]:
         """Return the exclusions of this reduction, with their global ranks. Every rank must call this."""
-        by_row = select_strongest(self._row_exclusions)
+        by_row = self._biases.add_details(select_strongest(self._row_exclusions), source)
         self._row_exclusions = ()
         if hasattr(group, "mesh") and can_exclude(self.aggregator):  # each replica knows only its own
             own = by_row.get(group.get_local_rank(1), Exclusion(""))

@@ -3,38 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
 
-
-class HostCopy:
-    """A copy of a tensor on its way to the host. Reading it costs no wait if the host has waited since it began.
-
-    A tensor of the CPU is not copied. So `source` must not change until it is read.
-    """
-
-    def __init__(self, source: Tensor) -> None:
-        self.source = self._target = source.detach()
-        self._event: Any = None
-        if not source.is_cpu:
-            self._target = self.source.to("cpu", non_blocking=True)
-            module = torch.get_device_module(source.device)
-            self._event = module.Event()
-            self._event.record(module.current_stream(source.device))
-
-    def has_arrived(self) -> bool:
-        return self._event is None or bool(self._event.query())
-
-    def read(self) -> Tensor:
-        if self._event is not None:
-            self._event.synchronize()
-            self._event = None
-        return self._target
-
-    def __float__(self) -> float:
-        return float(self.read())
+from byzflow.engine.host_copies import HostCopy as HostCopy
 
 
 class JoinedCopy:

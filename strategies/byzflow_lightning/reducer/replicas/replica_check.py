@@ -27,7 +27,7 @@ from byzflow.errors import sanitize_line
 from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer import rendezvous
 from byzflow_lightning.reducer.collectives import all_gather_rows
-from byzflow_lightning.reducer.faults.fault_log import CHECK_DEVICE, MAX_TEXT_CHARS, FaultLog
+from byzflow_lightning.reducer.faults.fault_log import CHECK_DEVICE, MAX_TEXT_CHARS, FaultLog, note_replica_difference
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device, get_device_mesh
 from byzflow_lightning.reducer.messages import exchange_messages
 from byzflow_lightning.reducer.replica import find_ddp_modules
@@ -99,6 +99,7 @@ class ReplicaCheck:
         self._unshared: set[tuple[str, str]] = set()
         self._unhealed: list[int] = []  # ranks of the group that were named, if nothing is healed
         self._has_logged = self._has_ended = False
+        self._notice = ""  # the last one within the training, with its step
 
     def end_backward(self, rejected: Collection[int] = (), list_state: Callable[[], dict[str, Any]] = dict) -> None:
         """Compare if it is time, or in the 1st, 2nd, 4th ... rejection of a rank. Every rank must call this.
@@ -121,6 +122,7 @@ class ReplicaCheck:
         self._calls += 1
         if have_all_come := rendezvous.wait_for_ranks(f"{self._key}/{self._passes}/{self._calls}", len(self._ranks)):
             self._compare_now(state or {})
+            self._update_verdict(state or {})
         elif dist.get_rank() == min(self._ranks):
             reason = f"not all ranks came within {rendezvous.TIMEOUT_S:g} s"
             log.warning("the replicas were not compared: %s; let every rank call compare_replicas, or save", reason)
@@ -130,10 +132,10 @@ class ReplicaCheck:
     def _compare_now(self, reducer_state: dict[str, Any]) -> None:
         sections = {} if WEIGHTS in self._private else self.state.list_sections(reducer_state)
         sections = {section: entries for section, entries in sections.items() if section not in self._private}
-        table = all_gather_rows(self._compute_checksum(sections), self._copies.replica_group)
+        table = all_gather_rows(self._compute_checksum(sections, self._unshared), self._copies.replica_group)
         if self._unhealed:
             table = table[[rank for rank in range(len(table)) if rank not in self._unhealed]]
-        if not self._gather_over_shards((table != table[0]).any().to(torch.uint8)[None]).any():
+        if not self._has_differences(table):
             return
         messages = [self._examine_replicas(sections)]
         if (shards := self._copies.shard_group) is not None:
@@ -143,18 +145,36 @@ class ReplicaCheck:
         for rank in sorted(findings.keys() & self._ranks):
             self._report_finding(*findings[rank])
         notice = next((notice for _, notice in messages if notice), "")
-        if notice and not self._has_logged and dist.get_rank() == min(self._ranks):
-            log.warning("step %d: %s", self._fault_log.step, sanitize_line(notice, MAX_TEXT_CHARS))
-        self._has_logged |= bool(notice)
+        if not notice:
+            return
+        line = f"step {self._fault_log.step}: {sanitize_line(notice, MAX_TEXT_CHARS)}"
+        if not self._has_logged and dist.get_rank() == min(self._ranks):
+            log.warning("%s", line)
+        self._has_logged = True
+        if not self._has_ended:
+            self._notice = line
+            note_replica_difference(self._fault_log, self._key, line)
+
+    def _update_verdict(self, reducer_state: dict[str, Any]) -> None:
+        """Tell the verdict whether the sections that are no longer compared still differ."""
+        if not self._notice:
+            return
+        sections = self.state.list_sections(reducer_state)
+        private = {section: entries for section, entries in sections.items() if section in self._private}
+        table = all_gather_rows(self._compute_checksum(private), self._copies.replica_group)
+        note_replica_difference(self._fault_log, self._key, self._notice if self._has_differences(table) else "")
+
+    def _has_differences(self, checksums: Tensor) -> bool:
+        return bool(self._gather_over_shards((checksums != checksums[0]).any().to(torch.uint8)[None]).any())
 
     def _gather_over_shards(self, local: Tensor) -> Tensor:
         return local if self._copies.shard_group is None else all_gather_rows(local, self._copies.shard_group)
 
-    def _compute_checksum(self, sections: Sections) -> Tensor:
+    def _compute_checksum(self, sections: Sections, ignored: Collection[tuple[str, str]] = ()) -> Tensor:
         tensors, numbers = [], hashlib.sha256()
         for section in filter(is_known_section, sections):
             for name, (holder, key) in sections[section].items():
-                if (section, name) in self._unshared:
+                if (section, name) in ignored:
                     continue
                 if not isinstance(value := holder[key], Tensor):
                     numbers.update(name.encode() + encode_number(value))

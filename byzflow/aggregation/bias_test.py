@@ -1,0 +1,167 @@
+"""A sequential test for a sender that keeps deviating from the others in one direction, on a sketch of the updates.
+
+Each sender has a fading sum of its deviations from the mean. That sum is known before a step, so the new updates of
+exchangeable senders are exchangeable along it, whatever the tails of the data are. A biased sender lies furthest along
+its own sum, step after step. Its evidence is a CUSUM of likelihood ratios, as for the symptoms of `sender_history`.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from numpy.typing import NDArray
+
+from byzflow.aggregation.sender_history import (
+    EVIDENCE_LEAK,
+    SenderHistory,
+    add_gains,
+    find_reference,
+    update_exclusions,
+)
+from byzflow.engine.sketch import SKETCH
+from byzflow.gram import Floats, Gram, matmul
+
+BIAS = "its gradient kept deviating from the others in one direction"
+SCALARS = 8
+SUM_DECAY = 0.99
+VARIANCE_DECAY = 0.98
+# Of the mean variance: a bucket without noise must not decide alone.
+VARIANCE_FLOOR = 0.1
+# Of the sketches' norm: smaller deviations may be rounding errors.
+MIN_DEVIATION = 1e-3
+MAX_DEVIATION_RATIO = 3.0
+# If the spread followed each step at once, a large step backwards would cost an attacker no more than a small one.
+SPREAD_DECAY = 0.9
+# The rest of the likelihood ratio is 1. With 0.9, one step backwards cancels the evidence of two steps forwards.
+STAKE = 0.7
+# An attacker shifts the mean, so the honest senders deviate from it too.
+MIN_DISTANCE_RATIO = 1.25
+# The persistence is 1 if all steps are independent, and about the number of remembered epochs for fixed shards.
+MAX_PERSISTENCE = 1.5
+MIN_PERSISTENCE_RATIO = 6.0
+# A short dip must not allow an exclusion.
+PERSISTENCE_DECAY = 0.997
+TINY = 1e-30
+
+
+class BiasTest:
+    """The test's columns of a `SenderHistory`, as views. `width` is that of the sketch; by default, the stored one.
+
+    Each sender has a copy of the common values, because any sender may be missing in a step.
+    """
+
+    def __init__(self, history: SenderHistory, width: int | None = None) -> None:
+        self._history = history
+        stored = history.appendix
+        if width is None:
+            width = int(stored[:, 0].max()) if stored.size else 0
+        table = stored
+        if stored.shape[1] != SCALARS + 2 * width:
+            table = history.appendix = np.zeros((len(stored), SCALARS + 2 * width))
+            table[:, : stored.shape[1]] = stored[:, : table.shape[1]]
+        table[table[:, 0] != width] = 0  # these sums are of another model
+        table[:, 0] = width
+        self.excluded_steps = table[:, 1]  # that are left
+        self.exclusions = table[:, 2]  # that have ended
+        self.evidence = table[:, 3]
+        self.observed_steps = table[:, 4]  # since the evidence was 0
+        self.spreads = table[:, 5]  # the variance of all senders along this sender's sum
+        self.walks = table[:, 6]  # the squared length that its sum would have, if all steps were independent
+        self.persistence = table[:, 7]  # common
+        self.sums = table[:, SCALARS : SCALARS + width]
+        self.variances = table[:, SCALARS + width :]  # common
+
+    @classmethod
+    def of(cls, history: SenderHistory, gram: Gram) -> BiasTest:
+        sketches = gram.notes.get(SKETCH)
+        return cls(history, None if sketches is None else sketches.shape[1])
+
+    def add_step(self, gram: Gram, shares: Floats, is_included: NDArray[np.bool_], f: int) -> None:
+        """Add the updates, scaled by `shares`, and update the exclusions. `is_included` is of the senders before it.
+
+        There is no new evidence if votes stand for missing senders, or without a sketch, as in an attack's search.
+        """
+        sketches = gram.notes.get(SKETCH)
+        is_confirmed = np.zeros(len(shares), bool)
+        has_all_senders = len(is_included) == len(shares) >= max(3, 2 * f + 1)
+        if sketches is not None and sketches.size and has_all_senders and is_included.any():
+            # Without the shares, one huge update would enter all deviations, and hide a bias.
+            is_confirmed = self._add_sketches(sketches * shares[:, None], is_included, f)
+        is_faulty = self._history.excluded_steps > 0  # a bias must not take the place of a gross fault
+        is_confirmed &= ~is_faulty
+        if is_confirmed.any() or self.excluded_steps.any():
+            update_exclusions(self.excluded_steps, self.exclusions, is_confirmed, self.evidence, f, is_faulty)
+
+    def describe_exclusion(self, sender: int) -> str | None:
+        return BIAS if self.excluded_steps[sender] else None
+
+    def _add_sketches(self, sketches: Floats, is_included: NDArray[np.bool_], f: int) -> NDArray[np.bool_]:
+        """Return the senders whose bias this step confirms."""
+        deviations = sketches - sketches[is_included].mean(0)
+        largest = _compute_norms(deviations).max()
+        if not largest > MIN_DEVIATION * find_reference(_compute_norms(sketches), f):
+            return np.zeros(len(sketches), bool)
+        deviations /= largest
+        whitened = self._whiten(deviations, f)
+        gains = self._compute_gains(whitened, is_included)
+        threshold = self._history.compute_threshold()
+        add_gains(self.evidence, gains, threshold)
+        self.observed_steps[:] = (self.observed_steps + 1) * (self.evidence > 0)
+        self._add_deviations(whitened)
+        squares = np.sort(deviations**2, 0)[-1 - f]
+        self.variances[:] = VARIANCE_DECAY * self.variances.mean(0) + squares / (squares.sum() + TINY)
+        is_confirmed: NDArray[np.bool_] = self._find_far_senders(f) & (self.evidence > threshold) & (gains > 0)
+        return is_confirmed
+
+    def _whiten(self, deviations: Floats, f: int) -> Floats:
+        """Return deviations with equal variances in all buckets, and a usual norm of 1. So the sums keep one unit."""
+        variances = self.variances.mean(0)
+        whitened: Floats = deviations / np.sqrt(variances + (VARIANCE_FLOOR * variances.mean() + TINY))
+        norms = _compute_norms(whitened)
+        return whitened / max(find_reference(norms, f), MIN_DEVIATION * norms.max())
+
+    def _compute_gains(self, deviations: Floats, is_included: NDArray[np.bool_]) -> Floats:
+        """Return each sender's log likelihood ratio, less the leak. Row i has all senders along the sum of sender i."""
+        is_member = is_included | np.eye(len(deviations), dtype=bool)  # an excluded attacker must not frame the others
+        members = is_member.sum(1)
+        along = matmul(self.sums, deviations.T) / (_compute_norms(self.sums)[:, None] + TINY)
+        along -= ((along * is_member).sum(1) / members)[:, None]
+        along *= is_member
+        spreads = (along**2).sum(1) / members
+        self.spreads += np.where(self.spreads > 0, 1 - SPREAD_DECAY, 1) * (spreads - self.spreads)
+        scores = along / (np.sqrt(self.spreads)[:, None] + TINY)
+        likelihoods = np.exp(scores - scores.max(1, keepdims=True)) * is_member
+        ratios = members * likelihoods.diagonal() / likelihoods.sum(1)
+        gains: Floats = np.log(1 - STAKE + STAKE * ratios) - EVIDENCE_LEAK
+        return gains
+
+    def _add_deviations(self, deviations: Floats) -> None:
+        n = len(deviations)
+        deviations = deviations / np.maximum(_compute_norms(deviations) / MAX_DEVIATION_RATIO, 1)[:, None]
+        self.sums *= SUM_DECAY
+        self.sums += deviations
+        # Independent senders have the squared distances v[i] + v[j]. This is the least-squares estimate of v.
+        squares = _compute_norms(deviations - deviations.mean(0)) ** 2
+        self.walks *= SUM_DECAY**2
+        self.walks += (n * squares - squares.sum() / (n - 1)) / (n - 2)
+
+    def _find_far_senders(self, f: int) -> NDArray[np.bool_]:
+        """Return the senders whose sum is far from the f-th nearest, which accomplices cannot provide.
+
+        If most senders drift apart, their steps are not independent, and only an extreme one counts.
+        """
+        products = matmul(self.sums, self.sums.T)
+        squares = products.diagonal()[:, None] + products.diagonal() - 2 * products
+        walks = np.maximum(self.walks[:, None] + self.walks, TINY)
+        persistences = np.sort(squares / walks, 1)[:, f]
+        persistence = max(PERSISTENCE_DECAY * self.persistence.max(), find_reference(persistences, f))
+        self.persistence[:] = persistence
+        distances = np.sort(squares, 1)[:, f]
+        is_far: NDArray[np.bool_] = distances > MIN_DISTANCE_RATIO**2 * find_reference(distances, f)
+        if persistence > MAX_PERSISTENCE:
+            is_far &= persistences > MIN_PERSISTENCE_RATIO * persistence
+        return is_far
+
+
+def _compute_norms(rows: Floats) -> Floats:
+    norms: Floats = np.sqrt(np.einsum("ij,ij->i", rows, rows))
+    return norms
