@@ -21,7 +21,8 @@ from torch import Tensor
 
 from benchmarks.lightning import small_gpt
 from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
-from byzflow.rows import Rows
+from byzflow.engine.sketch import Sketch, place_rows
+from byzflow.layout import Placement
 from byzflow_lightning.reducer.faults import reduction_monitor
 from byzflow_lightning.reducer.faults.rank_statistics import (
     Finding,
@@ -63,8 +64,11 @@ def make_reducer(aggregator: str, n: int) -> Observer:
 
     def observe(gradients: Tensor) -> list[Finding]:
         result = aggregate_round(operator, gradients, f=1)
+        start = 0
         for own, shard in zip(evidence, gradients.chunk(n, 1), strict=True):
-            own.add_aggregation(own.start_sample(Rows.of(shard)), result)
+            placement = Placement((), tuple(LAYER_SIZES), ((start, shard.shape[1]),))
+            own.add_aggregation(Sketch(place_rows(shard, placement)), result, is_shard=True)
+            start += shard.shape[1]
         distances, parts = zip(*(own.pop_step() for own in evidence), strict=True)
         table = reduction_monitor.join_evidence(distances[0], torch.stack(parts))
         findings = statistics.add_nonfinite(np.isin(np.arange(n), result.rejected), is_scaled=False)

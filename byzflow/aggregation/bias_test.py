@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.aggregation.sender_history import (
+    COLUMNS,
     EVIDENCE_LEAK,
     SenderHistory,
     add_gains,
@@ -22,6 +23,8 @@ from byzflow.gram import Floats, Gram, matmul
 
 BIAS = "its gradient kept deviating from the others in one direction"
 SCALARS = 8
+EXCLUDED_STEPS = 1  # these two columns are read in each step, without the others
+PERSISTENCE = 7
 SUM_DECAY = 0.99
 VARIANCE_DECAY = 0.98
 # Of the mean variance: a bucket without noise must not decide alone.
@@ -58,15 +61,17 @@ class BiasTest:
         if stored.shape[1] != SCALARS + 2 * width:
             table = history.appendix = np.zeros((len(stored), SCALARS + 2 * width))
             table[:, : stored.shape[1]] = stored[:, : table.shape[1]]
-        table[table[:, 0] != width] = 0  # these sums are of another model
-        table[:, 0] = width
-        self.excluded_steps = table[:, 1]  # that are left
+        for row, stored_width in enumerate(table[:, 0].tolist()):
+            if stored_width != width:  # these sums are of another model
+                table[row] = 0
+                table[row, 0] = width
+        self.excluded_steps = table[:, EXCLUDED_STEPS]  # that are left
         self.exclusions = table[:, 2]  # that have ended
         self.evidence = table[:, 3]
         self.observed_steps = table[:, 4]  # since the evidence was 0
         self.spreads = table[:, 5]  # the variance of all senders along this sender's sum
         self.walks = table[:, 6]  # the squared length that its sum would have, if all steps were independent
-        self.persistence = table[:, 7]  # common
+        self.persistence = table[:, PERSISTENCE]  # common
         self.sums = table[:, SCALARS : SCALARS + width]
         self.variances = table[:, SCALARS + width :]  # common
 
@@ -91,33 +96,29 @@ class BiasTest:
         if is_confirmed.any() or self.excluded_steps.any():
             update_exclusions(self.excluded_steps, self.exclusions, is_confirmed, self.evidence, f, is_faulty)
 
-    def describe_exclusion(self, sender: int) -> str | None:
-        return BIAS if self.excluded_steps[sender] else None
+    @staticmethod
+    def describe_exclusion(entry: Floats) -> str | None:
+        """Return the reason if a sender's entry of the history has it excluded for a bias."""
+        return BIAS if len(entry) > COLUMNS and entry[COLUMNS + EXCLUDED_STEPS] else None
 
     def _add_sketches(self, sketches: Floats, is_included: NDArray[np.bool_], f: int) -> NDArray[np.bool_]:
         """Return the senders whose bias this step confirms."""
-        deviations = sketches - sketches[is_included].mean(0)
-        largest = _compute_norms(deviations).max()
+        deviations = sketches - matmul((is_included / is_included.sum())[None], sketches)
+        largest = max(_compute_norms(deviations).tolist())
         if not largest > MIN_DEVIATION * find_reference(_compute_norms(sketches), f):
             return np.zeros(len(sketches), bool)
         deviations /= largest
-        whitened = self._whiten(deviations, f)
+        variances = self.variances.sum(0) / len(sketches)
+        whitened, norms = _whiten(deviations, variances, f)
         gains = self._compute_gains(whitened, is_included)
         threshold = self._history.compute_threshold()
         add_gains(self.evidence, gains, threshold)
         self.observed_steps[:] = (self.observed_steps + 1) * (self.evidence > 0)
-        self._add_deviations(whitened)
+        self._add_deviations(whitened / np.maximum(norms / MAX_DEVIATION_RATIO, 1)[:, None])
         squares = np.sort(deviations**2, 0)[-1 - f]
-        self.variances[:] = VARIANCE_DECAY * self.variances.mean(0) + squares / (squares.sum() + TINY)
+        self.variances[:] = VARIANCE_DECAY * variances + squares / (squares.sum() + TINY)
         is_confirmed: NDArray[np.bool_] = self._find_far_senders(f) & (self.evidence > threshold) & (gains > 0)
         return is_confirmed
-
-    def _whiten(self, deviations: Floats, f: int) -> Floats:
-        """Return deviations with equal variances in all buckets, and a usual norm of 1. So the sums keep one unit."""
-        variances = self.variances.mean(0)
-        whitened: Floats = deviations / np.sqrt(variances + (VARIANCE_FLOOR * variances.mean() + TINY))
-        norms = _compute_norms(whitened)
-        return whitened / max(find_reference(norms, f), MIN_DEVIATION * norms.max())
 
     def _compute_gains(self, deviations: Floats, is_included: NDArray[np.bool_]) -> Floats:
         """Return each sender's log likelihood ratio, less the leak. Row i has all senders along the sum of sender i."""
@@ -136,11 +137,11 @@ class BiasTest:
 
     def _add_deviations(self, deviations: Floats) -> None:
         n = len(deviations)
-        deviations = deviations / np.maximum(_compute_norms(deviations) / MAX_DEVIATION_RATIO, 1)[:, None]
         self.sums *= SUM_DECAY
         self.sums += deviations
         # Independent senders have the squared distances v[i] + v[j]. This is the least-squares estimate of v.
-        squares = _compute_norms(deviations - deviations.mean(0)) ** 2
+        centered = deviations - deviations.sum(0) / n
+        squares = (centered * centered).sum(1)
         self.walks *= SUM_DECAY**2
         self.walks += (n * squares - squares.sum() / (n - 1)) / (n - 2)
 
@@ -162,6 +163,15 @@ class BiasTest:
         return is_far
 
 
+def _whiten(deviations: Floats, variances: Floats, f: int) -> tuple[Floats, Floats]:
+    """Return deviations with equal variances in all buckets, and their norms. A usual norm is 1, in each step."""
+    floor = VARIANCE_FLOOR * variances.sum() / len(variances) + TINY
+    whitened = deviations / np.sqrt(variances + floor)
+    norms = _compute_norms(whitened)
+    unit = max(find_reference(norms, f), MIN_DEVIATION * max(norms.tolist()))
+    return whitened / unit, norms / unit
+
+
 def _compute_norms(rows: Floats) -> Floats:
-    norms: Floats = np.sqrt(np.einsum("ij,ij->i", rows, rows))
+    norms: Floats = np.sqrt((rows * rows).sum(1))
     return norms

@@ -24,6 +24,7 @@ from byzflow.operators import Operator
 HISTORY = "sender_history"
 SYMPTOMS = ("had a much larger norm than the others", "pointed against the others", "was unrelated to the others")
 COLUMNS = 15
+EXCLUDED_STEPS = 4  # its column
 MAX_PEAK_RATIO = 3.0
 # A norm so far beyond the peak is invalid even if several senders have it.
 MAX_RECORDED_RATIO = 1e4
@@ -39,15 +40,16 @@ MIN_EXCLUSION_STEPS = 100
 MAX_DOUBLINGS = 4
 
 
-def stack_entries(entries: Sequence[Tensor | None]) -> NDArray[np.float32]:
-    """Return the senders' entries as a new table, (n, COLUMNS or more). A new sender has None, and gets zeros."""
+def stack_entries(entries: Sequence[Tensor | None], width: int | None = None) -> NDArray[np.float32]:
+    """Return the senders' entries as a new table, by default as wide as the longest. None gives zeros."""
     known = {row: entry for row, entry in enumerate(entries) if entry is not None}
     for entry in known.values():
-        if not isinstance(entry, Tensor) or entry.ndim != 1 or len(entry) < COLUMNS:
+        if not isinstance(entry, Tensor) or entry.ndim != 1 or entry.numel() < COLUMNS:
             raise ExtraError(f"{HISTORY} must be the state of the last call, got the entry {entry!r:.80}")
-    table = np.zeros((len(entries), max(map(len, known.values()), default=COLUMNS)), np.float32)
+    width = width or max(map(Tensor.numel, known.values()), default=COLUMNS)
+    table = np.zeros((len(entries), width), np.float32)
     for row, entry in known.items():
-        values = entry.cpu().numpy()
+        values = entry.cpu().numpy()[:width]
         table[row, : len(values)] = values
     return table
 
@@ -103,7 +105,7 @@ class SenderHistory:
         self.peak_norms = columns[1]
         self.peak_ratios = columns[2]  # of the norm to the usual norm of its step
         self.excess = columns[3]  # the recent sum of such ratios, as far as they were above the usual
-        self.excluded_steps = columns[4]  # that are left
+        self.excluded_steps = columns[EXCLUDED_STEPS]  # that are left
         self.exclusions = columns[5]  # that have ended
         self.evidence = columns[6:9]  # these three have a row for each symptom
         self.observed_steps = columns[9:12]  # since the evidence was 0
@@ -112,6 +114,11 @@ class SenderHistory:
     @classmethod
     def from_entries(cls, entries: Sequence[Tensor | None]) -> SenderHistory:
         return cls(stack_entries(entries))
+
+    @staticmethod
+    def is_excluded(entry: Floats) -> bool:
+        """Return whether one sender's entry has it excluded. That takes far less time than a history of it."""
+        return len(entry) >= COLUMNS and bool(entry[EXCLUDED_STEPS])
 
     def list_entries(self) -> list[Tensor]:
         """Return one tensor for each sender. They are float32, which each device and each kind of checkpoint holds."""

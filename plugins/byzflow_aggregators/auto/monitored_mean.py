@@ -116,10 +116,10 @@ class MonitoredMean(Mixing):
         return {"sender_history": PerRow(step.gram.notes[self.name].list_entries())}
 
     def explain_exclusion(self, state: Any) -> str | None:
-        history = SenderHistory(state.sender_history[None])
-        if history.excluded_steps[0]:
-            return history.describe_evidence(0)
-        return BiasTest(history).describe_exclusion(0) if self._reads_sketch else None
+        entry = state.sender_history
+        if SenderHistory.is_excluded(entry):
+            return SenderHistory(entry[None]).describe_evidence(0)
+        return BiasTest.describe_exclusion(entry) if self._reads_sketch else None
 
 
 def _mark_excluded(history: SenderHistory, bias: BiasTest | None) -> NDArray[np.bool_]:

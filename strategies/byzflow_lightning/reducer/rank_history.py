@@ -30,7 +30,7 @@ def list_excluded_rows(aggregator: Operator, state: Mapping[str, Any]) -> dict[i
 def create_fresh_entry(aggregator: Operator, name: str, entries: list[Any]) -> torch.Tensor | None:
     """Return the entry of a new rank. A history starts as the median one, so that the usual norms stay known."""
     if name == HISTORY and declares_history(aggregator):
-        return torch.from_numpy(stack_entries(entries)[:, :COLUMNS]).median(0).values
+        return torch.from_numpy(stack_entries(entries, COLUMNS)).median(0).values
     return None
 
 

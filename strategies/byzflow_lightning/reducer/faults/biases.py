@@ -8,12 +8,12 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from byzflow import Aggregation
-from byzflow.aggregation.bias_test import BIAS, BiasTest
-from byzflow.aggregation.sender_history import HISTORY, SenderHistory
+from byzflow.aggregation.bias_test import BIAS, EXCLUDED_STEPS, PERSISTENCE, SCALARS, BiasTest
+from byzflow.aggregation.sender_history import COLUMNS, HISTORY, SenderHistory, stack_entries
 from byzflow.common.name_lists import join_names
-from byzflow.engine.sketch import count_buckets
+from byzflow.engine.sketch import count_buckets, find_placement
 from byzflow.errors import sanitize_line
-from byzflow.layout import Placement
+from byzflow.layout import Layout, Placement
 from byzflow.operators import Exclusion
 from byzflow_lightning.reducer.faults.fault_log import FaultLog
 
@@ -28,8 +28,8 @@ DRIFT = (
     "Likely causes are a fixed shard for each rank, a missing call of the sampler's set_epoch, or samples that last "
     "several steps. Next: shuffle the data over all ranks in each epoch, or pass exchangeable=False if this is intended"
 )
-# Healthy ranks with long-tailed data pass `MAX_PERSISTENCE` for a while.
-MIN_REPORTED_PERSISTENCE = 3.0
+# Above `MAX_PERSISTENCE`, which three healthy ranks may pass for a while.
+MIN_REPORTED_PERSISTENCE = 2.0
 # The evidence begins to grow only once the sum has found its direction.
 ONSET_LAG_STEPS = 10
 MAX_NAMED_ARRAYS = 3
@@ -45,16 +45,21 @@ class BiasLog:
         self._counts = WeakKeyDictionary[object, tuple[int, int]]()  # each source's first step, and reductions since
         self._has_reported_drift = False
 
-    def add_aggregation(self, result: Aggregation, placement: Placement) -> None:
-        test = BiasTest(SenderHistory.from_entries(result.state[HISTORY]))
+    def add_aggregation(self, result: Aggregation, layout: Layout) -> None:
+        entries = result.state[HISTORY]
+        scalars = stack_entries(entries, COLUMNS + SCALARS)[:, COLUMNS:]
+        if scalars[:, PERSISTENCE].max() > MIN_REPORTED_PERSISTENCE and not self._has_reported_drift:
+            self._has_reported_drift = True
+            if self._fault_log.is_writer:
+                log.warning("step %d: %s", self._fault_log.step, DRIFT)
+        if not scalars[:, EXCLUDED_STEPS].any():
+            return
+        test = BiasTest(SenderHistory.from_entries(entries))
+        placement = find_placement(layout)
         for row in np.flatnonzero(test.excluded_steps).tolist():
             age = test.observed_steps[row] + ONSET_LAG_STEPS
             earlier_age, arrays = self._biases.get(row, (0.0, []))
             self._biases[row] = max(age, earlier_age), arrays + _list_biased_arrays(test, row, placement)
-        if test.persistence.max() > MIN_REPORTED_PERSISTENCE and not self._has_reported_drift:
-            self._has_reported_drift = True
-            if self._fault_log.is_writer:
-                log.warning("step %d: %s", self._fault_log.step, DRIFT)
 
     def add_details(self, exclusions: dict[int, Exclusion], source: object) -> dict[int, Exclusion]:
         """End a reduction, and return its exclusions by row, with the onset and the arrays of each bias."""

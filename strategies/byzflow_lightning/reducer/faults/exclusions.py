@@ -60,7 +60,7 @@ class HistoryEvidence:
         sizes = np.zeros((n, 2))
         histories = np.zeros((n, COLUMNS), np.float32)
         for weights, distances, entries in self._results:
-            table = stack_entries(entries)[:, :COLUMNS]
+            table = stack_entries(entries, COLUMNS)
             history = SenderHistory(table)
             if weights is not None and distances is not None:
                 sizes = np.maximum(sizes, self._measure_clipped(weights.numpy(), distances.numpy(), history))

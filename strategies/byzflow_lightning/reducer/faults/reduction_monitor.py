@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import partial
 from logging import getLogger
 from numbers import Integral
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -21,8 +21,9 @@ from byzflow.aggregation.exclusion import can_exclude
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.aggregation.sender_history import declares_history
 from byzflow.engine.operator_base import reads_sketch
-from byzflow.engine.sketch import find_placement
+from byzflow.engine.sketch import Sketch
 from byzflow.errors import SpecError
+from byzflow.layout import Layout
 from byzflow.operators import Exclusion
 from byzflow.rows import Rows
 from byzflow_lightning.reducer.buffers import BufferAgreement
@@ -44,14 +45,12 @@ from byzflow_lightning.reducer.faults.rank_statistics import (
     Mask,
     RankStatistics,
     Streaks,
-    choose_sketch_stride,
     choose_sketch_width,
     find_far_statistics,
     fold_sketch,
     keep_first_findings,
 )
 from byzflow_lightning.reducer.fsdp import get_compute_device
-from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.rank_history import list_excluded_rows
 from byzflow_lightning.reducer.reduction import Reduction
 from byzflow_lightning.reducer.shard_check import CheckedShards
@@ -87,6 +86,13 @@ CUT_WINDOW_STEPS = 1000
 TYPICAL_NORM_STEPS = 20
 
 
+class Sample(NamedTuple):
+    """What the monitor keeps of the rows of an aggregation. An aggregator with a `SenderHistory` needs no sketch."""
+
+    layout: Layout
+    sketch: Sketch | None
+
+
 class AggregationEvidence:
     """Collects sizes and sketches of the gradients of one step, which FSDP aggregates module by module.
 
@@ -98,19 +104,13 @@ class AggregationEvidence:
         self.n = n
         self._part_width = -(-width // n)  # rounded up
         self._rank = rank
-        self._samples: list[HostCopy] = []
+        self._sketches: list[FloatArray] = []
         self._distances: list[Tensor | None] = []
 
-    def start_sample(self, rows: Rows) -> HostCopy:
-        """Begin to copy some coordinates of all rows to the host, (n, k)."""
-        if not rows.layout.d:
-            return HostCopy(torch.zeros(self.n, 0, dtype=torch.float32, device="cpu"))
-        return HostCopy(rows.pick(_choose_coordinates(rows.layout.d, self._part_width, self._rank)).float())
-
-    def add_aggregation(self, sample: HostCopy, result: Aggregation) -> None:
+    def add_aggregation(self, sketch: Sketch, result: Aggregation, is_shard: bool) -> None:
+        """Add the sketch of this rank's shard. Of whole gradients, which all ranks have, each adds other buckets."""
         self._distances.append(result.distances)
-        if sample.source.numel():
-            self._samples.append(sample)
+        self._sketches.append(sketch.read() if is_shard else sketch.read()[:, self._rank :: self.n])
 
     def pop_step(self) -> tuple[Tensor, Tensor]:
         """Return the distances to the aggregate, (n,) or NaN if unknown, and this rank's part of the sketches, flat.
@@ -122,12 +122,10 @@ class AggregationEvidence:
             distances = torch.stack(known).norm(dim=0)
         else:
             distances = torch.full((self.n,), torch.nan, device="cpu")
-        samples = [copy.read() for copy in self._samples]
-        if not samples:
-            samples = [torch.zeros(self.n, 1, dtype=torch.float32, device="cpu")]
-        self._samples = []
+        sketches = torch.from_numpy(np.hstack([*self._sketches, np.zeros((self.n, 1))]))
+        self._sketches = []
         self._distances = []
-        return distances, fold_sketch(torch.cat(samples, 1), self._part_width).flatten()
+        return distances, fold_sketch(sketches, self._part_width).float().flatten()
 
 
 def join_evidence(distances: Tensor, parts: Tensor) -> Tensor:
@@ -190,7 +188,7 @@ class CutHistory:
         self._is_cut = False
 
     def add_step(self, sketches: FloatArray, audit: StepAudit) -> str:
-        """Add some coordinates of each gradient, (n, k). Return a warning, or "" if there is no reason for one."""
+        """Add the sketch of each gradient, (n, k). Return a warning, or "" if there is no reason for one."""
         norms = np.linalg.norm(sketches, axis=1)
         norms[[*audit.rejected, *np.flatnonzero(~np.isfinite(norms))]] = 0
         self._step += 1
@@ -348,23 +346,20 @@ class ReductionMonitor:
         """Return whether this rank's next gradient is not expected to count."""
         return self.is_rank_excluded() or self._rejected_steps > 1
 
-    def start_sample(self, rows: Any) -> HostCopy | None:
-        """Begin to copy some coordinates of the rows, for `note_aggregation`; None if their group has no audit."""
+    def start_sample(self, rows: Any) -> Sample:
+        """Begin to sketch the rows for `note_aggregation`, if their group has an audit."""
         rows = Rows.of(rows)
-        self._layout = rows.layout
-        if self._histories is not None:
-            return None
-        evidence = self._evidence.get(rows.n)
-        return None if evidence is None else evidence.start_sample(rows)
+        needs_sketch = self._histories is None and rows.n in self._evidence
+        return Sample(rows.layout, Sketch(rows) if needs_sketch else None)
 
-    def note_aggregation(self, aggregator: Operator, sample: HostCopy | None, result: Aggregation) -> None:
+    def note_aggregation(self, aggregator: Operator, sample: Sample, result: Aggregation) -> None:
         self._row_exclusions += tuple(list_excluded_rows(aggregator, result.state).items())
         if reads_sketch(aggregator.parts[-1]):
-            self._biases.add_aggregation(result, find_placement(self._layout))
+            self._biases.add_aggregation(result, sample.layout)
         if self._histories is not None:
             self._histories.add_aggregation(result)
-        elif sample is not None:
-            self._evidence[len(sample.source)].add_aggregation(sample, result)
+        elif sample.sketch is not None:
+            self._evidence[sample.sketch.n].add_aggregation(sample.sketch, result, sample.layout.total is not None)
 
     def end_reduction(self, reduction: Reduction, own_cause: str) -> None:
         """Report the faults of a reduction over a group or a mesh. Every rank must call this."""
@@ -558,10 +553,3 @@ def list_waiting_jumps(monitor: ReductionMonitor) -> dict[int, str]:
     for ranks, statistics in monitor._statistics.items():
         jumps |= {ranks[finding.rank]: finding.evidence for finding in statistics.list_waiting_jumps()}
     return jumps
-
-
-@lru_cache(maxsize=64)
-def _choose_coordinates(size: int, width: int, rank: int) -> Tensor:
-    """Return about `width` coordinates. They differ by rank, since with trust="gather" all ranks have the same rows."""
-    stride = choose_sketch_stride(size, width)
-    return torch.arange(rank % stride, size, stride, device="cpu")
