@@ -53,9 +53,9 @@ def test_activations_are_freed_before_the_first_missing_gradient():
 
 def test_a_bucket_needs_no_new_memory_while_activations_are_alive():
     group = SimpleNamespace(size=lambda: 3, rank=lambda: 2)
-    overlap = Overlap(SimpleNamespace(load_state=dict), group, lambda group, _: Shards(group))
+    overlap = Overlap(SimpleNamespace(load_state=dict), group, lambda group, _: Shards(group), {})
     gradients = torch.ones(10)
-    bucket = SimpleNamespace(buffer=lambda: gradients, index=lambda: 0, is_last=lambda: False)
+    bucket = SimpleNamespace(buffer=lambda: gradients, index=lambda: 0, parameters=list, is_last=lambda: False)
     with mock.patch.object(torch.distributed, "all_to_all_single") as exchange:
         overlap.send_bucket(bucket)
         overlap.send_bucket(bucket)
