@@ -43,6 +43,10 @@ MAX_PERSISTENCE = 1.5
 MIN_PERSISTENCE_RATIO = 6.0
 # A short dip must not allow an exclusion.
 PERSISTENCE_DECAY = 0.997
+# Accomplices have equal evidence. If one place is left, a tie must not keep all of them in.
+TIE_BREAK = 1e-9
+# A gross fault is a bias too. After its exclusion, a sender needs new evidence for the rest of the threshold.
+MAX_FAULTY_EVIDENCE_SHARE = 0.5
 TINY = 1e-30
 
 
@@ -92,9 +96,13 @@ class BiasTest:
             # Without the shares, one huge update would enter all deviations, and hide a bias.
             is_confirmed = self._add_sketches(sketches * shares[:, None], is_included, f)
         is_faulty = self._history.excluded_steps > 0  # a bias must not take the place of a gross fault
-        is_confirmed &= ~is_faulty
+        if is_faulty.any():
+            is_confirmed &= ~is_faulty
+            max_evidence = MAX_FAULTY_EVIDENCE_SHARE * self._history.compute_threshold()
+            self.evidence[is_faulty] = np.minimum(self.evidence[is_faulty], max_evidence)
         if is_confirmed.any() or self.excluded_steps.any():
-            update_exclusions(self.excluded_steps, self.exclusions, is_confirmed, self.evidence, f, is_faulty)
+            evidence = self.evidence - TIE_BREAK * np.arange(len(shares))
+            update_exclusions(self.excluded_steps, self.exclusions, is_confirmed, evidence, f, is_faulty)
 
     @staticmethod
     def describe_exclusion(entry: Floats) -> str | None:
@@ -139,11 +147,11 @@ class BiasTest:
         n = len(deviations)
         self.sums *= SUM_DECAY
         self.sums += deviations
-        # Independent senders have the squared distances v[i] + v[j]. This is the least-squares estimate of v.
+        # The sum of two senders' terms estimates their squared distance. No attacker can make it less than half of that.
         centered = deviations - deviations.sum(0) / n
         squares = (centered * centered).sum(1)
         self.walks *= SUM_DECAY**2
-        self.walks += (n * squares - squares.sum() / (n - 1)) / (n - 2)
+        self.walks += n / (n - 1) * squares
 
     def _find_far_senders(self, f: int) -> NDArray[np.bool_]:
         """Return the senders whose sum is far from the f-th nearest, which accomplices cannot provide.

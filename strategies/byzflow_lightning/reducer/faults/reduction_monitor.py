@@ -110,7 +110,9 @@ class AggregationEvidence:
     def add_aggregation(self, sketch: Sketch, result: Aggregation, is_shard: bool) -> None:
         """Add the sketch of this rank's shard. Of whole gradients, which all ranks have, each adds other buckets."""
         self._distances.append(result.distances)
-        self._sketches.append(sketch.read() if is_shard else sketch.read()[:, self._rank :: self.n])
+        buckets = sketch.read()
+        stride = 1 if is_shard else max(1, buckets.shape[1] // self._part_width)
+        self._sketches.append(buckets[:, self._rank % stride :: stride])
 
     def pop_step(self) -> tuple[Tensor, Tensor]:
         """Return the distances to the aggregate, (n,) or NaN if unknown, and this rank's part of the sketches, flat.
