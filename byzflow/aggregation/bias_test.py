@@ -147,7 +147,7 @@ class BiasTest:
         n = len(deviations)
         self.sums *= SUM_DECAY
         self.sums += deviations
-        # The sum of two senders' terms estimates their squared distance. No attacker can make it less than half of that.
+        # The sum of two senders' terms estimates their squared distance. No attacker can lower it below half.
         centered = deviations - deviations.sum(0) / n
         squares = (centered * centered).sum(1)
         self.walks *= SUM_DECAY**2

@@ -5,6 +5,7 @@ import torch
 
 import byzflow
 from byzflow.aggregation.participation import aggregate_round
+from byzflow.engine.sketch import Sketch
 from byzflow.rows import Rows
 from tests.devices.operator_checks import (
     TORCH_SETTINGS,
@@ -22,6 +23,8 @@ if DEVICE != SIMULATED_DEVICE:
 from benchmarks.speed.device_work import count_call
 from tests.second_device.device import count_work
 
+BIAS_TEST = "monitored_mean(detect_bias=true)"
+
 
 def test_the_default_aggregator_is_lean():
     work, row_bytes = count_call("arc | caf")
@@ -38,7 +41,7 @@ def test_rows_far_from_the_origin_take_one_more_wait():
 
 
 @pytest.mark.parametrize("setting", TORCH_SETTINGS)
-@pytest.mark.parametrize("spec", ["arc | caf", "mean", "cge", "median", "nnm | trimmed_mean"])
+@pytest.mark.parametrize("spec", ["arc | caf", "mean", "cge", "median", "nnm | trimmed_mean", BIAS_TEST])
 def test_a_round_on_a_shard_waits_once(spec, setting):
     rows = Rows.of(to_device([split_into_state_dict(row) for row in draw_normal_tensor(7, 37)])).shard(
         lambda sums: sums
@@ -49,6 +52,14 @@ def test_a_round_on_a_shard_waits_once(spec, setting):
             aggregate_round(operator, rows, audit=audit)
         samples_columns = audit and "coordinate" in operator.kind and setting != "no float64"
         assert work.waits.total() == 1 + samples_columns, work.waits
+
+
+@pytest.mark.parametrize("setting", TORCH_SETTINGS)
+def test_a_sketch_equals_that_of_the_cpu(setting):
+    rows = [list(row.split([70_000, 3, 900])) for row in draw_normal_tensor(3, 70_903)]
+    with use_torch_setting(setting):
+        sketch = Sketch(Rows.of(to_device(rows))).read()
+    torch.testing.assert_close(sketch, Sketch(Rows.of(rows)).read(), atol=1e-4, rtol=0)
 
 
 def test_picking_coordinates_does_not_wait():
