@@ -65,6 +65,7 @@ def train_rank(task: Task, spec: str, fault: Fault, seed: int, rank: int) -> Out
 
 def run_rank(index: int, ranks: range, train: partial[Outcome], folder: str) -> None:
     os.environ["GLOO_SOCKET_IFNAME"] = "lo" if sys.platform == "linux" else "lo0"
+    os.chdir(folder)
     logging.disable(logging.WARNING)
     warnings.simplefilter("ignore")
     dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=index, world_size=len(ranks))
@@ -76,13 +77,16 @@ def run_rank(index: int, ranks: range, train: partial[Outcome], folder: str) -> 
 
 
 def train_on_ranks(task: Task, spec: str, fault: Fault, seed: int) -> Outcome:
-    task.load_data()
-    task.create_optimizer(nn.Linear(1, 1)).step()  # imports what each rank would
     ranks = range(task.ranks)
     if spec == ORACLE:
         spec = "mean"
         ranks = ranks[task.f :]
-    train = partial(train_rank, task, spec, fault, seed)
+    return run_on_ranks(task, partial(train_rank, task, spec, fault, seed), ranks)
+
+
+def run_on_ranks(task: Task, train: partial[Outcome], ranks: range) -> Outcome:
+    task.load_data()
+    task.create_optimizer(nn.Linear(1, 1)).step()  # imports what each rank would
     with tempfile.TemporaryDirectory() as folder:
         mp.start_processes(run_rank, (ranks, train, folder), len(ranks), start_method="fork")
         return Outcome(**json.loads(Path(folder, "outcome.json").read_text()))
