@@ -23,7 +23,8 @@ from byzflow.gram import Floats, Gram, matmul
 
 BIAS = "its gradient kept deviating from the others in one direction"
 SCALARS = 8
-EXCLUDED_STEPS = 1  # these two columns are read in each step, without the others
+WIDTH = 0  # these three columns are read in each step, without the others
+EXCLUDED_STEPS = 1
 PERSISTENCE = 7
 SUM_DECAY = 0.99
 VARIANCE_DECAY = 0.98
@@ -60,15 +61,15 @@ class BiasTest:
         self._history = history
         stored = history.appendix
         if width is None:
-            width = int(stored[:, 0].max()) if stored.size else 0
+            width = int(stored[:, WIDTH].max()) if stored.size else 0
         table = stored
         if stored.shape[1] != SCALARS + 2 * width:
             table = history.appendix = np.zeros((len(stored), SCALARS + 2 * width))
             table[:, : stored.shape[1]] = stored[:, : table.shape[1]]
-        for row, stored_width in enumerate(table[:, 0].tolist()):
+        for row, stored_width in enumerate(table[:, WIDTH].tolist()):
             if stored_width != width:  # these sums are of another model
                 table[row] = 0
-                table[row, 0] = width
+                table[row, WIDTH] = width
         self.excluded_steps = table[:, EXCLUDED_STEPS]  # that are left
         self.exclusions = table[:, 2]  # that have ended
         self.evidence = table[:, 3]

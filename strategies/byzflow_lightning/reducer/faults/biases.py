@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from byzflow import Aggregation
-from byzflow.aggregation.bias_test import BIAS, EXCLUDED_STEPS, PERSISTENCE, SCALARS, BiasTest
+from byzflow.aggregation.bias_test import BIAS, EXCLUDED_STEPS, PERSISTENCE, SCALARS, WIDTH, BiasTest
 from byzflow.aggregation.sender_history import COLUMNS, HISTORY, SenderHistory, stack_entries
 from byzflow.common.name_lists import join_names
 from byzflow.engine.sketch import count_buckets, find_placement
@@ -30,6 +30,8 @@ DRIFT = (
 )
 # Above `MAX_PERSISTENCE`, which three healthy ranks may pass for a while.
 MIN_REPORTED_PERSISTENCE = 2.0
+# It is divided by the buckets: the persistence of a few parameters varies far more by chance.
+CHANCE_PERSISTENCE = 10.0
 # The evidence begins to grow only once the sum has found its direction.
 ONSET_LAG_STEPS = 10
 MAX_NAMED_ARRAYS = 3
@@ -48,7 +50,8 @@ class BiasLog:
     def add_aggregation(self, result: Aggregation, layout: Layout) -> None:
         entries = result.state[HISTORY]
         scalars = stack_entries(entries, COLUMNS + SCALARS)[:, COLUMNS:]
-        if scalars[:, PERSISTENCE].max() > MIN_REPORTED_PERSISTENCE and not self._has_reported_drift:
+        max_persistence = MIN_REPORTED_PERSISTENCE + CHANCE_PERSISTENCE / max(scalars[:, WIDTH].max(), 1)
+        if scalars[:, PERSISTENCE].max() > max_persistence and not self._has_reported_drift:
             self._has_reported_drift = True
             if self._fault_log.is_writer:
                 log.warning("step %d: %s", self._fault_log.step, DRIFT)
