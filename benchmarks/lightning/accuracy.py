@@ -4,12 +4,10 @@
     python -m benchmarks.lightning.accuracy faults --tasks gpt digits --aggregators auto accidents
     python -m benchmarks.lightning.accuracy attacks --seeds 1 --json FILE
     python -m benchmarks.lightning.accuracy backdoors --seeds 1
-    python -m benchmarks.lightning.accuracy alarms --seeds 1 --steps 4000
 
 Healthy trainings run on real ranks, and "mean" is plain DDP. Faults and attacks run on simulated ranks, unless the task
 couples them. Their cells are the validation loss above that of the oracle, the mean of the healthy ranks alone, in %.
-Those of backdoors are the success of the trigger. `alarms` counts the steps in which healthy simulated ranks were
-excluded.
+Those of backdoors are the success of the trigger.
 """
 
 from __future__ import annotations
@@ -38,16 +36,12 @@ CASES = {
     "faults": list(PERSISTENT),
     "attacks": list(ADAPTIVE),
     "backdoors": list(BACKDOORS),
-    "alarms": ["none"],
 }
 ATTACKED_TASKS = ("imbalanced", "claims", "zipf", "batch-1", "prose")  # held out, small, and with uncoupled ranks
 DEFAULT_TASKS = {
     "healthy": HELD_OUT,
     "backdoors": ("digits", "zipf", "prose"),
-    "alarms": ("imbalanced", "claims", "zipf", "batch-1", "log-normal"),
 }
-DEFAULT_AGGREGATORS = {"healthy": ["mean", "auto"], "alarms": ["auto"]}
-ALARM_GROUPS = ((3, 1), (4, 1), (8, 2), (16, 3), (32, 1))  # ranks and f
 
 
 class Runner:
@@ -57,9 +51,9 @@ class Runner:
         self._options = options
         self._records: list[dict[str, Any]] = []
 
-    def train_seeds(self, name: str, aggregator: str, fault: str = "none", **changes: Any) -> list[Outcome]:
+    def train_seeds(self, name: str, aggregator: str, fault: str = "none") -> list[Outcome]:
         options = self._options
-        task = replace(TASKS[name], steps=options.steps or TASKS[name].steps, **changes)
+        task = replace(TASKS[name], steps=options.steps or TASKS[name].steps)
         is_real = options.case == "healthy" or task.needs_real_ranks
         train = train_on_ranks if is_real else simulate_training
         outcomes = [train(task, aggregator, FAULTS[fault], seed) for seed in range(options.seeds)]
@@ -106,17 +100,6 @@ def format_success(outcomes: list[Outcome]) -> str:
     return f"{success:.0%}, weight {share:.2f}"
 
 
-def print_alarms(runner: Runner, options: argparse.Namespace) -> None:
-    print_header("task", "aggregator", *(f"{ranks} ranks, f = {f}" for ranks, f in ALARM_GROUPS))
-    for name, spec in product(options.tasks, options.aggregators):
-        cells = []
-        for ranks, f in ALARM_GROUPS:
-            outcomes = runner.train_seeds(name, spec, ranks=ranks, f=f)
-            counts = [outcome.excluded_steps for outcome in outcomes]
-            cells.append("diverged" if None in counts else str(np.sum(counts)))
-        print_row(name, f"`{spec}`", *cells)
-
-
 def parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("case", choices=CASES)
@@ -131,7 +114,7 @@ def parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
     options = parser.parse_args(arguments)
     options.faults = options.faults or CASES[options.case]
     if options.aggregators is None:
-        options.aggregators = DEFAULT_AGGREGATORS.get(options.case, ["mean", "arc | caf", "auto"])
+        options.aggregators = ["mean", "auto"] if options.case == "healthy" else ["mean", "arc | caf", "auto"]
     if options.tasks is None:
         options.tasks = DEFAULT_TASKS.get(options.case, ATTACKED_TASKS)
     if options.steps is not None and options.steps < 1:
@@ -158,9 +141,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for name in options.tasks:
             cells = [format_metric(runner.train_seeds(name, spec)) for spec in options.aggregators]
             print_row(name, TASKS[name].metric, *cells)
-        return
-    if options.case == "alarms":
-        print_alarms(runner, options)
         return
     print_header("task", "aggregator", *options.faults)
     if options.case == "backdoors":

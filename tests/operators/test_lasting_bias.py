@@ -50,6 +50,7 @@ def test_without_the_test_the_state_is_as_before_and_its_exclusion_ends(spec):
 
 def test_healthy_senders_with_long_tails_keep_the_bits_of_the_old_rule():
     steps = draw_gradients(150) * torch.randn(150, 4, 1).exp()
+    steps[100, 2] *= 100
     weights, _ = aggregate_steps(steps)
     assert weights.all()
     assert (weights != 0.25).any()
