@@ -87,15 +87,6 @@ class Span(NamedTuple):
     stop: int
 
 
-class Placement(NamedTuple):
-    """Where the coordinates of a row lie in the arrays of a model, if the row is flat, reordered or a shard."""
-
-    names: tuple[str, ...]
-    sizes: tuple[int, ...]
-    runs: tuple[tuple[int, int], ...]
-    """The row's coordinates in their order, as ranges (start, length) of those of all arrays."""
-
-
 @dataclass(frozen=True)
 class Leaf:
     """One array of a row, with its name."""
@@ -117,8 +108,6 @@ class Layout:
     listed: bool = False  # each row came as a list of arrays
     total: Callable[[Tensor], Tensor] | None = field(default=None, compare=False)
     """For a shard of longer rows: turns a sum over this shard's coordinates into the sum over all shards."""
-    placement: Placement | None = field(default=None, compare=False)
-    """With it, `total` also takes `appended`: how many last numbers must not change the rounding of the others."""
 
     @cached_property
     def d(self) -> int:

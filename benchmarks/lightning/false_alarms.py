@@ -14,9 +14,8 @@ import torch
 
 from benchmarks.lightning.accuracy import print_header, print_row
 from benchmarks.lightning.tasks import FEATURES, TASKS
-from byzflow.engine.sketch import SKETCH, Sketch, place_rows
+from byzflow.engine.sketch import SKETCH, Placement, Sketch, place_rows
 from byzflow.gram import Floats, Gram
-from byzflow.layout import Placement
 from byzflow_lightning import RobustReducer
 
 GROUPS = ((3, 1), (4, 1), (8, 2), (16, 3), (32, 1))  # ranks and f

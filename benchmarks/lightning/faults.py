@@ -15,8 +15,7 @@ from torch.nn.functional import normalize
 
 from benchmarks.lightning.tasks import Samples
 from byzflow import Operator
-from byzflow.engine.sketch import SIGN_PERIOD, list_bucket_starts, make_signs, place_rows
-from byzflow.layout import Placement
+from byzflow.engine.sketch import SIGN_PERIOD, Placement, list_bucket_starts, make_signs, place_rows
 from byzflow_lightning.reducer.rank_history import list_excluded_rows
 
 GradientFault = Callable[[Tensor, torch.Generator], Tensor]

@@ -7,15 +7,22 @@ its own sum, step after step. Its evidence is a CUSUM of likelihood ratios, as f
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Any
+
 import numpy as np
+import torch
 from numpy.typing import NDArray
+from torch import Tensor
 
 from byzflow.aggregation.sender_history import (
     COLUMNS,
     EVIDENCE_LEAK,
+    FAULTY_STEPS,
     SenderHistory,
     add_gains,
     find_reference,
+    stack_entries,
     update_exclusions,
 )
 from byzflow.engine.sketch import SKETCH
@@ -52,20 +59,19 @@ TINY = 1e-30
 
 
 class BiasTest:
-    """The test's columns of a `SenderHistory`, as views. `width` is that of the sketch; by default, the stored one.
+    """A `SenderHistory`, and the test's columns behind it in a table of entries. The attributes are views of a copy.
 
-    Each sender has a copy of the common values, because any sender may be missing in a step.
+    Each sender has the common values too, because any sender may be missing in a step.
     """
 
-    def __init__(self, history: SenderHistory, width: int | None = None) -> None:
-        self._history = history
-        stored = history.appendix
-        if width is None:
-            width = int(stored[:, WIDTH].max()) if stored.size else 0
-        table = stored
-        if stored.shape[1] != SCALARS + 2 * width:
-            table = history.appendix = np.zeros((len(stored), SCALARS + 2 * width))
-            table[:, : stored.shape[1]] = stored[:, : table.shape[1]]
+    def __init__(self, entries: NDArray[Any]) -> None:
+        self.history = SenderHistory(entries)
+        stored = entries[:, COLUMNS:]
+        self._load_columns(stored, int(stored[:, WIDTH].max()) if stored.size else 0)
+
+    def _load_columns(self, stored: NDArray[Any], width: int) -> None:
+        table = self._table = np.zeros((len(stored), SCALARS + 2 * width))
+        table[:, : stored.shape[1]] = stored[:, : table.shape[1]]
         for row, stored_width in enumerate(table[:, WIDTH].tolist()):
             if stored_width != width:  # these sums are of another model
                 table[row] = 0
@@ -81,9 +87,12 @@ class BiasTest:
         self.variances = table[:, SCALARS + width :]  # common
 
     @classmethod
-    def of(cls, history: SenderHistory, gram: Gram) -> BiasTest:
-        sketches = gram.notes.get(SKETCH)
-        return cls(history, None if sketches is None else sketches.shape[1])
+    def from_entries(cls, entries: Sequence[Tensor | None]) -> BiasTest:
+        return cls(stack_entries(entries))
+
+    def list_entries(self) -> list[Tensor]:
+        table = np.hstack([torch.stack(self.history.list_entries()).numpy(), self._table.astype(np.float32)])
+        return [torch.from_numpy(row) for row in table]
 
     def add_step(self, gram: Gram, shares: Floats, is_included: NDArray[np.bool_], f: int) -> None:
         """Add the updates, scaled by `shares`, and update the exclusions. `is_included` is of the senders before it.
@@ -91,15 +100,17 @@ class BiasTest:
         There is no new evidence if votes stand for missing senders, or without a sketch, as in an attack's search.
         """
         sketches = gram.notes.get(SKETCH)
+        if sketches is not None and sketches.shape != self.sums.shape:
+            self._load_columns(self._table, sketches.shape[1])
         is_confirmed = np.zeros(len(shares), bool)
         has_all_senders = len(is_included) == len(shares) >= max(3, 2 * f + 1)
         if sketches is not None and sketches.size and has_all_senders and is_included.any():
             # Without the shares, one huge update would enter all deviations, and hide a bias.
             is_confirmed = self._add_sketches(sketches * shares[:, None], is_included, f)
-        is_faulty = self._history.excluded_steps > 0  # a bias must not take the place of a gross fault
+        is_faulty = self.history.excluded_steps > 0  # a bias must not take the place of a gross fault
         if is_faulty.any():
             is_confirmed &= ~is_faulty
-            max_evidence = MAX_FAULTY_EVIDENCE_SHARE * self._history.compute_threshold()
+            max_evidence = MAX_FAULTY_EVIDENCE_SHARE * self.history.compute_threshold()
             self.evidence[is_faulty] = np.minimum(self.evidence[is_faulty], max_evidence)
         if is_confirmed.any() or self.excluded_steps.any():
             evidence = self.evidence - TIE_BREAK * np.arange(len(shares))
@@ -107,7 +118,9 @@ class BiasTest:
 
     @staticmethod
     def describe_exclusion(entry: Floats) -> str | None:
-        """Return the reason if a sender's entry of the history has it excluded for a bias."""
+        """Return the reason if a sender's entry has it excluded, for a bias or another symptom."""
+        if len(entry) >= COLUMNS and entry[FAULTY_STEPS]:
+            return SenderHistory(entry[None]).describe_evidence(0)
         return BIAS if len(entry) > COLUMNS and entry[COLUMNS + EXCLUDED_STEPS] else None
 
     def _add_sketches(self, sketches: Floats, is_included: NDArray[np.bool_], f: int) -> NDArray[np.bool_]:
@@ -120,7 +133,7 @@ class BiasTest:
         variances = self.variances.sum(0) / len(sketches)
         whitened, norms = _whiten(deviations, variances, f)
         gains = self._compute_gains(whitened, is_included)
-        threshold = self._history.compute_threshold()
+        threshold = self.history.compute_threshold()
         add_gains(self.evidence, gains, threshold)
         self.observed_steps[:] = (self.observed_steps + 1) * (self.evidence > 0)
         self._add_deviations(whitened / np.maximum(norms / MAX_DEVIATION_RATIO, 1)[:, None])

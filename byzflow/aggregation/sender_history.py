@@ -24,7 +24,7 @@ from byzflow.operators import Operator
 HISTORY = "sender_history"
 SYMPTOMS = ("had a much larger norm than the others", "pointed against the others", "was unrelated to the others")
 COLUMNS = 15
-EXCLUDED_STEPS = 4  # its column
+FAULTY_STEPS = 4  # the column of `excluded_steps`
 MAX_PEAK_RATIO = 3.0
 # A norm so far beyond the peak is invalid even if several senders have it.
 MAX_RECORDED_RATIO = 1e4
@@ -99,13 +99,12 @@ class SenderHistory:
             if table.any():
                 raise ExtraError(f"{HISTORY} must be the state of the last call, got the shape {table.shape}")
             table = np.zeros((len(table), COLUMNS), np.float32)  # a declared state begins with one column
-        self._columns = columns = np.array(table[:, :COLUMNS].T, dtype=np.float64, order="C")
-        self.appendix = np.array(table[:, COLUMNS:], dtype=np.float64)  # the further columns, of a `BiasTest`
+        self._columns = columns = np.array(table[:, :COLUMNS].T, dtype=np.float64, order="C")  # `BiasTest` has more
         self.mean_norms = columns[0]
         self.peak_norms = columns[1]
         self.peak_ratios = columns[2]  # of the norm to the usual norm of its step
         self.excess = columns[3]  # the recent sum of such ratios, as far as they were above the usual
-        self.excluded_steps = columns[EXCLUDED_STEPS]  # that are left
+        self.excluded_steps = columns[FAULTY_STEPS]  # that are left
         self.exclusions = columns[5]  # that have ended
         self.evidence = columns[6:9]  # these three have a row for each symptom
         self.observed_steps = columns[9:12]  # since the evidence was 0
@@ -115,15 +114,9 @@ class SenderHistory:
     def from_entries(cls, entries: Sequence[Tensor | None]) -> SenderHistory:
         return cls(stack_entries(entries))
 
-    @staticmethod
-    def is_excluded(entry: Floats) -> bool:
-        """Return whether one sender's entry has it excluded. That takes far less time than a history of it."""
-        return len(entry) >= COLUMNS and bool(entry[EXCLUDED_STEPS])
-
     def list_entries(self) -> list[Tensor]:
         """Return one tensor for each sender. They are float32, which each device and each kind of checkpoint holds."""
-        table = np.hstack([self._columns.T, self.appendix])
-        table = np.minimum(table, np.finfo(np.float32).max).astype(np.float32, order="C")
+        table = np.minimum(self._columns.T, np.finfo(np.float32).max).astype(np.float32, order="C")
         return [torch.from_numpy(row) for row in table]
 
     def compute_threshold(self) -> float:

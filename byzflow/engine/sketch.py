@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cache, lru_cache, partial
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -22,7 +22,7 @@ from byzflow.engine.device_tiles import read_spans
 from byzflow.engine.host_copies import HostCopy, copy_rows_to_host, needs_host_copy
 from byzflow.engine.tile_math import choose_tile_width
 from byzflow.gram import Floats, Indices
-from byzflow.layout import Layout, Placement, Span, send_to_device
+from byzflow.layout import Layout, Span, send_to_device
 from byzflow.rows import MAX_MAGNITUDE, AnyRows, Rows
 
 SKETCH = "sketch"  # its key in `Gram.notes`
@@ -30,6 +30,22 @@ BUCKETS = 512
 SIGN_PERIOD = 65521  # a prime, so that the rows of a matrix get different signs
 # From this length on, a call for each row takes less time than a copy of the rows.
 MIN_IN_PLACE_COORDINATES = 1 << 12
+
+
+class Placement(NamedTuple):
+    """Where the coordinates of a row lie in the arrays of a model, if the row is flat, reordered or a shard."""
+
+    names: tuple[str, ...]
+    sizes: tuple[int, ...]
+    runs: tuple[tuple[int, int], ...]
+    """The row's coordinates in their order, as ranges (start, length) of those of all arrays."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlacedLayout(Layout):
+    """Its `total` also takes `appended`: how many last numbers must not change the rounding of the others."""
+
+    placement: Placement
 
 
 class _Segment(NamedTuple):
@@ -59,12 +75,14 @@ class _Plan(NamedTuple):
 def place_rows(rows: Any, placement: Placement) -> Rows:
     """Return the rows with the places of their coordinates in the arrays of a model."""
     rows = Rows.of(rows)
-    return Rows(rows.sources, replace(rows.layout, placement=placement))
+    old = rows.layout
+    layout = PlacedLayout(old.leaves, old.device, old.arrays, old.stacked, old.listed, old.total, placement=placement)
+    return Rows(rows.sources, layout)
 
 
 def find_placement(layout: Layout) -> Placement:
     """Return the given placement. Without one, each leaf is an array, and a shard as a whole is one."""
-    if layout.placement is not None:
+    if isinstance(layout, PlacedLayout):
         return layout.placement
     if layout.total is not None:  # all shards need equally many buckets
         return Placement(("",), (max(layout.d, BUCKETS),), ((0, layout.d),))
@@ -120,7 +138,7 @@ class Sketch:
 def sum_with_sketch(layout: Layout, sums: Sequence[Tensor], sketch: Sketch) -> list[Tensor]:
     """Return `layout.everywhere(*sums)`, and then the sketch of the whole rows. They share one message."""
     local = torch.from_numpy(sketch.read())
-    if layout.total is not None and layout.placement is not None:
+    if layout.total is not None and isinstance(layout, PlacedLayout):
         layout = replace(layout, total=partial(layout.total, appended=local.numel()))  # type: ignore[call-arg]
     return layout.everywhere(*sums, local)
 

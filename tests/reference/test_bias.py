@@ -5,7 +5,7 @@ import pytest
 
 from byzflow.aggregation.bias_test import BiasTest
 from byzflow.aggregation.participation import aggregate_round
-from byzflow.aggregation.sender_history import HISTORY, SenderHistory
+from byzflow.aggregation.sender_history import HISTORY
 from byzflow_aggregators.auto.monitored_mean import MonitoredMean
 from tests.reference.bias import BiasReference
 
@@ -46,8 +46,8 @@ def test_each_step_equals_the_reference(case, n, f, monkeypatch):
         arrays = [np.split(row, np.cumsum(SIZES)[:-1]) for row in rows]
         result = aggregate_round(MonitoredMean(f, detect_bias=True), arrays, extras=state)
         state = result.state
-        history = SenderHistory.from_entries(state[HISTORY])
-        test, is_faulty = BiasTest(history), history.excluded_steps > 0
+        test = BiasTest.from_entries(state[HISTORY])
+        is_faulty = test.history.excluded_steps > 0
         reference.add_step(rows, np.array(shares), was_faulty, is_faulty)
         was_faulty = is_faulty
         np.testing.assert_allclose(test.sums, reference.sums, atol=1e-4)

@@ -83,19 +83,19 @@ class MonitoredMean(Mixing):
         n = gram.n
         if not isinstance(neutral_votes, int) or not 0 <= neutral_votes < n:
             raise ExtraError(f"{self}: neutral_votes must be an int from 0 to {n - 1}, got {neutral_votes!r:.80}")
+        kind: Any = BiasTest if self._reads_sketch else SenderHistory
         if state is None:
-            history = gram.notes[self.name] = SenderHistory.from_entries(sender_history or [None] * n)
+            memory = gram.notes[self.name] = kind.from_entries(sender_history or [None] * n)
         else:
-            history = SenderHistory(state.sender_history.numpy())
+            memory = kind(state.sender_history.numpy())
+        bias = memory if self._reads_sketch else None
+        history = memory if bias is None else bias.history
         finite_gram = gram if gram.infinite is None else replace(gram, infinite=None)
         products = finite_gram.products.numpy()[:n, :n]
         norms = np.sqrt(np.maximum(products.diagonal(), MIN_NORM**2))
         senders = n - neutral_votes
         if not self.exchangeable:
             history.excluded_steps[:] = 0  # an earlier call may have excluded a sender
-        if not self._reads_sketch:
-            history.appendix = history.appendix[:, :0]
-        bias = BiasTest.of(history, gram) if self._reads_sketch else None
         is_included = ~_mark_excluded(history, bias)[:senders]
         scores = _score_updates(products[:senders, :senders], norms[:senders], is_included, self.f)
         history.add_scores(scores, self.f, may_exclude=self.exchangeable)
@@ -103,7 +103,7 @@ class MonitoredMean(Mixing):
         if bias is not None:
             bias.add_step(gram, shares, is_included, self.f)
         if state is not None:
-            state.sender_history = torch.stack(history.list_entries())
+            state.sender_history = torch.stack(memory.list_entries())
         shares[_mark_excluded(history, bias)] = 0
         shares[senders:] = 0
         if gram.infinite is not None:
@@ -116,10 +116,10 @@ class MonitoredMean(Mixing):
         return {"sender_history": PerRow(step.gram.notes[self.name].list_entries())}
 
     def explain_exclusion(self, state: Any) -> str | None:
-        entry = state.sender_history
-        if SenderHistory.is_excluded(entry):
-            return SenderHistory(entry[None]).describe_evidence(0)
-        return BiasTest.describe_exclusion(entry) if self._reads_sketch else None
+        if self._reads_sketch:
+            return BiasTest.describe_exclusion(state.sender_history)
+        history = SenderHistory(state.sender_history[None])
+        return history.describe_evidence(0) if history.excluded_steps[0] else None
 
 
 def _mark_excluded(history: SenderHistory, bias: BiasTest | None) -> NDArray[np.bool_]:

@@ -21,8 +21,9 @@ from byzflow import Aggregation, Operator
 from byzflow.common.numerics import BLOCK_ELEMENTS, compute_sum
 from byzflow.common.torch_internals import copy_tensors, flatten_tensors
 from byzflow.engine.extras import PerRow
+from byzflow.engine.sketch import Placement
 from byzflow.errors import RowsError, SpecError
-from byzflow.layout import Placement, supports_float64
+from byzflow.layout import supports_float64
 from byzflow_lightning.reducer import collectives
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.loss_scale import OverflowHistory, Scale

@@ -10,8 +10,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from byzflow import Aggregation
-from byzflow.engine.sketch import place_rows
-from byzflow.layout import Placement
+from byzflow.engine.sketch import Placement, place_rows
 from byzflow_lightning.reducer.collectives import Aggregate, Shards
 
 

@@ -9,11 +9,11 @@ import numpy as np
 
 from byzflow import Aggregation
 from byzflow.aggregation.bias_test import BIAS, EXCLUDED_STEPS, PERSISTENCE, SCALARS, WIDTH, BiasTest
-from byzflow.aggregation.sender_history import COLUMNS, HISTORY, SenderHistory, stack_entries
+from byzflow.aggregation.sender_history import COLUMNS, HISTORY, stack_entries
 from byzflow.common.name_lists import join_names
-from byzflow.engine.sketch import count_buckets, find_placement
+from byzflow.engine.sketch import Placement, count_buckets, find_placement
 from byzflow.errors import sanitize_line
-from byzflow.layout import Layout, Placement
+from byzflow.layout import Layout
 from byzflow.operators import Exclusion
 from byzflow_lightning.reducer.faults.fault_log import FaultLog
 
@@ -57,7 +57,7 @@ class BiasLog:
                 log.warning("step %d: %s", self._fault_log.step, DRIFT)
         if not scalars[:, EXCLUDED_STEPS].any():
             return
-        test = BiasTest(SenderHistory.from_entries(entries))
+        test = BiasTest.from_entries(entries)
         placement = find_placement(layout)
         for row in np.flatnonzero(test.excluded_steps).tolist():
             age = test.observed_steps[row] + ONSET_LAG_STEPS
