@@ -43,6 +43,7 @@ from byzflow.engine.operator_base import Operator as Operator
 from byzflow.engine.operator_base import Step as Step
 from byzflow.engine.operator_base import get_extra_names as get_extra_names
 from byzflow.engine.operator_base import get_keyword_names as get_keyword_names
+from byzflow.engine.operator_base import reads_sketch as reads_sketch
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ExtraError, NotEnoughSenders, SpecError
 from byzflow.gram import Floats, Gram

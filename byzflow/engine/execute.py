@@ -26,7 +26,6 @@ from byzflow.engine.clamping import ClampedResult, measure_rows, sum_clamped_row
 from byzflow.engine.declared_state import close_state, open_state
 from byzflow.engine.extras import check_stage_extras, convert_state_to_per_row, expand_state, select_extras
 from byzflow.engine.host_copies import copy_rows_to_host, move_tensors, needs_host_copy
-from byzflow.engine.operator_base import reads_sketch
 from byzflow.engine.passes import (
     compute_columns,
     compute_gram_diagonal,
@@ -56,6 +55,7 @@ from byzflow.operators import (
     RowsOperator,
     Step,
     get_keyword_names,
+    reads_sketch,
 )
 from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Ranked, Rows

@@ -19,7 +19,6 @@ from torch import Tensor
 
 from byzflow.engine import kernels
 from byzflow.engine.extras import select_extras
-from byzflow.engine.operator_base import reads_sketch
 from byzflow.engine.result import Aggregation, wrap_value
 from byzflow.engine.row_audit import compute_row_weights
 from byzflow.engine.row_table import KINDS
@@ -27,7 +26,7 @@ from byzflow.engine.walk import RowsChainMixer, compute_stage_weights, has_state
 from byzflow.errors import ByzflowError
 from byzflow.gram import Floats, Gram
 from byzflow.layout import Layout, create_on_cpu
-from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, PreAggregator
+from byzflow.operators import Attack, CoordinateWise, Mixing, Operator, PreAggregator, reads_sketch
 from byzflow.rows import Rows, check_first_leaves
 
 MAX_ELEMENTS = 16 * kernels.MIN_SPLIT_COORDINATES - 1  # coordinates of all rows together; more would get threads

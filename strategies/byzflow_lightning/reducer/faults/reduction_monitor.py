@@ -20,11 +20,10 @@ from byzflow.aggregation.attack_extras import describe_dropped_nan
 from byzflow.aggregation.exclusion import can_exclude
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.aggregation.sender_history import declares_history
-from byzflow.engine.operator_base import reads_sketch
 from byzflow.engine.sketch import Sketch
 from byzflow.errors import SpecError
 from byzflow.layout import Layout
-from byzflow.operators import Exclusion
+from byzflow.operators import Exclusion, reads_sketch
 from byzflow.rows import Rows
 from byzflow_lightning.reducer.buffers import BufferAgreement
 from byzflow_lightning.reducer.collectives import Shards, gather_on_first_host, gather_on_host
