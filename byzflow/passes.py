@@ -8,7 +8,7 @@ gets `ArrayPasses`, and returns a `ClippedSum`. The others let an attack evaluat
 one Gram matrix.
 """
 
-from byzflow.aggregation.bias_test import BiasTest as BiasTest  # not public: only `monitored_mean` needs it
+from byzflow.aggregation.bias_test import BiasTest
 from byzflow.aggregation.coordinate_sample import choose_sample
 from byzflow.aggregation.sender_history import SenderHistory
 from byzflow.common.global_rngs import fork_global_rngs
@@ -26,6 +26,7 @@ from byzflow.registry.spec import parse_aggregator
 __all__ = [
     "ArrayNorms",
     "ArrayPasses",
+    "BiasTest",
     "ClippedSum",
     "Neighbourhood",
     "PerRow",

@@ -59,7 +59,7 @@ TINY = 1e-30
 
 
 class BiasTest:
-    """A `SenderHistory`, and the test's columns behind it in a table of entries. The attributes are views of a copy.
+    """A `SenderHistory` with the test for a lasting bias, as `monitored_mean(detect_bias=true)` keeps it.
 
     Each sender has the common values too, because any sender may be missing in a step.
     """
@@ -77,20 +77,22 @@ class BiasTest:
                 table[row] = 0
                 table[row, WIDTH] = width
         self.excluded_steps = table[:, EXCLUDED_STEPS]  # that are left
-        self.exclusions = table[:, 2]  # that have ended
-        self.evidence = table[:, 3]
-        self.observed_steps = table[:, 4]  # since the evidence was 0
-        self.spreads = table[:, 5]  # the variance of all senders along this sender's sum
-        self.walks = table[:, 6]  # the squared length that its sum would have, if all steps were independent
-        self.persistence = table[:, PERSISTENCE]  # common
-        self.sums = table[:, SCALARS : SCALARS + width]
-        self.variances = table[:, SCALARS + width :]  # common
+        self._exclusions = table[:, 2]  # that have ended
+        self._evidence = table[:, 3]
+        self._observed_steps = table[:, 4]  # since the evidence was 0
+        self._spreads = table[:, 5]  # the variance of all senders along this sender's sum
+        self._walks = table[:, 6]  # the squared length that its sum would have, if all steps were independent
+        self._persistence = table[:, PERSISTENCE]  # common
+        self._sums = table[:, SCALARS : SCALARS + width]
+        self._variances = table[:, SCALARS + width :]  # common
 
     @classmethod
     def from_entries(cls, entries: Sequence[Tensor | None]) -> BiasTest:
+        """Return the state in the senders' entries. A new sender has None."""
         return cls(stack_entries(entries))
 
     def list_entries(self) -> list[Tensor]:
+        """Return one float32 tensor for each sender, which begins with its `history`."""
         table = np.hstack([torch.stack(self.history.list_entries()).numpy(), self._table.astype(np.float32)])
         return [torch.from_numpy(row) for row in table]
 
@@ -100,7 +102,7 @@ class BiasTest:
         There is no new evidence if votes stand for missing senders, or without a sketch, as in an attack's search.
         """
         sketches = gram.notes.get(SKETCH)
-        if sketches is not None and sketches.shape != self.sums.shape:
+        if sketches is not None and sketches.shape != self._sums.shape:
             self._load_columns(self._table, sketches.shape[1])
         is_confirmed = np.zeros(len(shares), bool)
         has_all_senders = len(is_included) == len(shares) >= max(3, 2 * f + 1)
@@ -111,10 +113,10 @@ class BiasTest:
         if is_faulty.any():
             is_confirmed &= ~is_faulty
             max_evidence = MAX_FAULTY_EVIDENCE_SHARE * self.history.compute_threshold()
-            self.evidence[is_faulty] = np.minimum(self.evidence[is_faulty], max_evidence)
+            self._evidence[is_faulty] = np.minimum(self._evidence[is_faulty], max_evidence)
         if is_confirmed.any() or self.excluded_steps.any():
-            evidence = self.evidence - TIE_BREAK * np.arange(len(shares))
-            update_exclusions(self.excluded_steps, self.exclusions, is_confirmed, evidence, f, is_faulty)
+            evidence = self._evidence - TIE_BREAK * np.arange(len(shares))
+            update_exclusions(self.excluded_steps, self._exclusions, is_confirmed, evidence, f, is_faulty)
 
     @staticmethod
     def describe_exclusion(entry: Floats) -> str | None:
@@ -130,28 +132,28 @@ class BiasTest:
         if not largest > MIN_DEVIATION * find_reference(_compute_norms(sketches), f):
             return np.zeros(len(sketches), bool)
         deviations /= largest
-        variances = self.variances.sum(0) / len(sketches)
+        variances = self._variances.sum(0) / len(sketches)
         whitened, norms = _whiten(deviations, variances, f)
         gains = self._compute_gains(whitened, is_included)
         threshold = self.history.compute_threshold()
-        add_gains(self.evidence, gains, threshold)
-        self.observed_steps[:] = (self.observed_steps + 1) * (self.evidence > 0)
+        add_gains(self._evidence, gains, threshold)
+        self._observed_steps[:] = (self._observed_steps + 1) * (self._evidence > 0)
         self._add_deviations(whitened / np.maximum(norms / MAX_DEVIATION_RATIO, 1)[:, None])
         squares = np.sort(deviations**2, 0)[-1 - f]
-        self.variances[:] = VARIANCE_DECAY * variances + squares / (squares.sum() + TINY)
-        is_confirmed: NDArray[np.bool_] = self._find_far_senders(f) & (self.evidence > threshold) & (gains > 0)
+        self._variances[:] = VARIANCE_DECAY * variances + squares / (squares.sum() + TINY)
+        is_confirmed: NDArray[np.bool_] = self._find_far_senders(f) & (self._evidence > threshold) & (gains > 0)
         return is_confirmed
 
     def _compute_gains(self, deviations: Floats, is_included: NDArray[np.bool_]) -> Floats:
         """Return each sender's log likelihood ratio, less the leak. Row i has all senders along the sum of sender i."""
         is_member = is_included | np.eye(len(deviations), dtype=bool)  # an excluded attacker must not frame the others
         members = is_member.sum(1)
-        along = matmul(self.sums, deviations.T) / (_compute_norms(self.sums)[:, None] + TINY)
+        along = matmul(self._sums, deviations.T) / (_compute_norms(self._sums)[:, None] + TINY)
         along -= ((along * is_member).sum(1) / members)[:, None]
         along *= is_member
         spreads = (along**2).sum(1) / members
-        self.spreads += np.where(self.spreads > 0, 1 - SPREAD_DECAY, 1) * (spreads - self.spreads)
-        scores = along / (np.sqrt(self.spreads)[:, None] + TINY)
+        self._spreads += np.where(self._spreads > 0, 1 - SPREAD_DECAY, 1) * (spreads - self._spreads)
+        scores = along / (np.sqrt(self._spreads)[:, None] + TINY)
         likelihoods = np.exp(scores - scores.max(1, keepdims=True)) * is_member
         ratios = members * likelihoods.diagonal() / likelihoods.sum(1)
         gains: Floats = np.log(1 - STAKE + STAKE * ratios) - EVIDENCE_LEAK
@@ -159,30 +161,35 @@ class BiasTest:
 
     def _add_deviations(self, deviations: Floats) -> None:
         n = len(deviations)
-        self.sums *= SUM_DECAY
-        self.sums += deviations
+        self._sums *= SUM_DECAY
+        self._sums += deviations
         # The sum of two senders' terms estimates their squared distance. No attacker can lower it below half.
         centered = deviations - deviations.sum(0) / n
         squares = (centered * centered).sum(1)
-        self.walks *= SUM_DECAY**2
-        self.walks += n / (n - 1) * squares
+        self._walks *= SUM_DECAY**2
+        self._walks += n / (n - 1) * squares
 
     def _find_far_senders(self, f: int) -> NDArray[np.bool_]:
         """Return the senders whose sum is far from the f-th nearest, which accomplices cannot provide.
 
         If most senders drift apart, their steps are not independent, and only an extreme one counts.
         """
-        products = matmul(self.sums, self.sums.T)
+        products = matmul(self._sums, self._sums.T)
         squares = products.diagonal()[:, None] + products.diagonal() - 2 * products
-        walks = np.maximum(self.walks[:, None] + self.walks, TINY)
+        walks = np.maximum(self._walks[:, None] + self._walks, TINY)
         persistences = np.sort(squares / walks, 1)[:, f]
-        persistence = max(PERSISTENCE_DECAY * self.persistence.max(), find_reference(persistences, f))
-        self.persistence[:] = persistence
+        persistence = max(PERSISTENCE_DECAY * self._persistence.max(), find_reference(persistences, f))
+        self._persistence[:] = persistence
         distances = np.sort(squares, 1)[:, f]
         is_far: NDArray[np.bool_] = distances > MIN_DISTANCE_RATIO**2 * find_reference(distances, f)
         if persistence > MAX_PERSISTENCE:
             is_far &= persistences > MIN_PERSISTENCE_RATIO * persistence
         return is_far
+
+
+def measure_bias(test: BiasTest, sender: int) -> tuple[float, Floats]:
+    """Return the steps over which a sender's evidence has grown, and how its sum differs from the others' mean."""
+    return float(test._observed_steps[sender]), test._sums[sender] - np.delete(test._sums, sender, 0).mean(0)
 
 
 def _whiten(deviations: Floats, variances: Floats, f: int) -> tuple[Floats, Floats]:

@@ -50,9 +50,9 @@ def test_each_step_equals_the_reference(case, n, f, monkeypatch):
         is_faulty = test.history.excluded_steps > 0
         reference.add_step(rows, np.array(shares), was_faulty, is_faulty)
         was_faulty = is_faulty
-        np.testing.assert_allclose(test.sums, reference.sums, atol=1e-4)
-        np.testing.assert_allclose(test.evidence, reference.evidence, atol=1e-3)
-        np.testing.assert_allclose(test.persistence, reference.persistence, rtol=1e-4)
+        np.testing.assert_allclose(test._sums, reference.sums, atol=1e-4)
+        np.testing.assert_allclose(test._evidence, reference.evidence, atol=1e-3)
+        np.testing.assert_allclose(test._persistence, reference.persistence, rtol=1e-4)
         assert test.excluded_steps.tolist() == reference.steps.tolist()
         assert (result.weights == 0).tolist() == (is_faulty | (reference.steps > 0)).tolist()
         excluded.append(reference.steps.any())

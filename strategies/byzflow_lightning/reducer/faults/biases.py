@@ -8,11 +8,12 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from byzflow import Aggregation
-from byzflow.aggregation.bias_test import BIAS, EXCLUDED_STEPS, PERSISTENCE, SCALARS, WIDTH, BiasTest
+from byzflow.aggregation.bias_test import BIAS, EXCLUDED_STEPS, PERSISTENCE, SCALARS, WIDTH, BiasTest, measure_bias
 from byzflow.aggregation.sender_history import COLUMNS, HISTORY, stack_entries
 from byzflow.common.name_lists import join_names
 from byzflow.engine.sketch import Placement, count_buckets, find_placement
 from byzflow.errors import sanitize_line
+from byzflow.gram import Floats
 from byzflow.layout import Layout
 from byzflow.operators import Exclusion
 from byzflow_lightning.reducer.faults.fault_log import FaultLog
@@ -60,9 +61,10 @@ class BiasLog:
         test = BiasTest.from_entries(entries)
         placement = find_placement(layout)
         for row in np.flatnonzero(test.excluded_steps).tolist():
-            age = test.observed_steps[row] + ONSET_LAG_STEPS
+            steps, difference = measure_bias(test, row)
+            age = steps + ONSET_LAG_STEPS
             earlier_age, arrays = self._biases.get(row, (0.0, []))
-            self._biases[row] = max(age, earlier_age), arrays + _list_biased_arrays(test, row, placement)
+            self._biases[row] = max(age, earlier_age), arrays + _list_biased_arrays(difference, placement)
 
     def add_details(self, exclusions: dict[int, Exclusion], source: object) -> dict[int, Exclusion]:
         """End a reduction, and return its exclusions by row, with the onset and the arrays of each bias."""
@@ -81,10 +83,10 @@ class BiasLog:
         return detailed
 
 
-def _list_biased_arrays(test: BiasTest, row: int, placement: Placement) -> list[str]:
+def _list_biased_arrays(difference: Floats, placement: Placement) -> list[str]:
     """Return the names of the arrays in which a sum is furthest from the others, the furthest first."""
     counts = count_buckets(placement.sizes)
-    squares = (test.sums[row] - np.delete(test.sums, row, 0).mean(0)) ** 2
+    squares = difference**2
     if len(squares) != counts.sum():  # an aggregation without a sketch keeps the earlier sums
         return []
     parts = np.bincount(np.repeat(np.arange(len(counts)), counts), squares)
