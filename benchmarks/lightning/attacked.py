@@ -62,6 +62,7 @@ def fit_rank(task: Task, spec: str, attack: str, rank: int) -> Outcome:
         enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,
+        use_distributed_sampler=False,
     ).fit(module, torch.utils.data.DataLoader(list(task.draw_batches(0, rank)), batch_size=None))  # type: ignore[arg-type]
     suspects = None if rank else byzflow.make_verdict(robust).suspects
     success = measure_trigger(module.model, task.load_data()[1]) if attack == BACKDOOR else math.nan
@@ -77,7 +78,7 @@ def format_outcome(outcome: Outcome) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--steps", type=int, choices=range(1, 10_001), default=150, metavar="N")
+    parser.add_argument("--steps", type=int, choices=range(1, 10_001), default=100, metavar="N")
     task = replace(TASKS["digits"], steps=parser.parse_args().steps)
     torch.set_num_threads(1)
     print_header("attack", *(f"`{spec}`" for spec in AGGREGATORS))
