@@ -119,7 +119,7 @@ class BiasTest:
             update_exclusions(self.excluded_steps, self._exclusions, is_confirmed, evidence, f, is_faulty)
 
     @staticmethod
-    def describe_exclusion(entry: Floats) -> str | None:
+    def describe_exclusion(entry: NDArray[Any]) -> str | None:
         """Return the reason if a sender's entry has it excluded, for a bias or another symptom."""
         if len(entry) >= COLUMNS and entry[FAULTY_STEPS]:
             return SenderHistory(entry[None]).describe_evidence(0)

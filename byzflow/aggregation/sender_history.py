@@ -144,7 +144,8 @@ class SenderHistory:
             return
         is_confirmed = has_symptom & (self.evidence > threshold)
         if is_confirmed.any() or self.excluded_steps.any():
-            update_exclusions(self.excluded_steps, self.exclusions, is_confirmed.any(0), self.evidence.max(0), f)
+            has_any_symptom = np.logical_or.reduce(is_confirmed)
+            update_exclusions(self.excluded_steps, self.exclusions, has_any_symptom, self.evidence.max(0), f)
 
     def describe_evidence(self, sender: int) -> str:
         symptom = self.evidence[:, sender].argmax()

@@ -8,11 +8,13 @@ import pytest
 
 import byzflow
 from byzflow_lightning import VirtualWorkers
+from byzflow_lightning.reducer.auto_choice import AutoChoice
 from tests.lightning import biases
 from tests.lightning.biases import ONSET, SAVED_STEP, WAYS
 from tests.lightning.rank_training import QUIET_OPTIONS
 from tests.lightning.shared_ranks import call_on_ranks, run_scenario_once
 
+REMEDIES = ("exchangeable=False", "monitored_mean(exchangeable=false)")
 OLD_CHECKPOINT = Path(__file__).parents[1] / "data" / "inputs" / "biased_rank_0.13.ckpt"
 
 
@@ -27,7 +29,7 @@ def test_a_biased_rank_is_excluded_with_its_onset_and_its_array(way):
     for text in (line, run["verdict"]):
         onset = re.search(r"rank 3 .* in one direction, since about step (\d+), most in second\.weight[.;]", text)[1]
         assert ONSET - 20 < int(onset) / steps_per_batch <= ONSET
-        for advice in ("checkpoint from before", "backdoor", "term of the loss", "exchangeable=False"):
+        for advice in ("checkpoint from before", "backdoor", "term of the loss", "normalizer", *REMEDIES):
             assert advice in text
 
 
@@ -57,6 +59,7 @@ def test_the_log_says_once_that_most_ranks_drift_apart():
     (line,) = run["log"]
     assert "drift apart" in line
     assert "set_epoch" in line
+    assert "state that each rank keeps" in line
     assert all(map(all, run["weights"]))
 
 
@@ -92,3 +95,10 @@ def test_virtual_workers_run_the_same_rule(momentum):
     workers = VirtualWorkers(4, 1, aggregator="auto", momentum=momentum, split=split_batch)
     pl.Trainer(accelerator="cpu", max_epochs=1, callbacks=[workers], **QUIET_OPTIONS).fit(Workers())
     assert re.search(r"rank 0 .* since about step 0, most in net\.second\.weight", str(byzflow.make_verdict(workers)))
+
+
+def test_a_run_of_0_13_says_once_that_it_keeps_its_choices():
+    choice = AutoChoice.of("auto", 1).read_state({"auto_rule": "monitored_mean", "auto_release": "0.13"})
+    line = choice.describe_rule_and_mode(choice.create_aggregator())
+    assert line.count("as when this run began") == 1
+    assert "may exclude" in line

@@ -114,6 +114,8 @@ class AutoChoice:
             return line
         is_exchangeable, reason = self._choose_mode()
         action = "may exclude ranks" if is_exchangeable else "clips and reports, but excludes no rank"
+        if line.endswith(reason):  # a resumed run keeps both its rule and its mode
+            return f"{line}. It {action}"
         return f"{line}. It {action}, {reason}"
 
 

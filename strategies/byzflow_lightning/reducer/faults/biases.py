@@ -19,15 +19,18 @@ from byzflow.operators import Exclusion
 from byzflow_lightning.reducer.faults.fault_log import FaultLog
 
 log = getLogger("byzflow_lightning")
+# Only "auto" on real ranks has the argument.
+KEEP_RANKS = "pass exchangeable=False, or use the aggregator monitored_mean(exchangeable=false)"
 CHECK_BIASED = (
-    "resume from a checkpoint from before the deviation began, because exclusion does not remove a backdoor that is "
-    "already learned; check this rank's data, code and device; if it alone has a term of the loss, or its own data on "
-    "purpose, pass exchangeable=False"
+    "resume from a checkpoint from before the deviation began, or start anew: exclusion does not remove a backdoor "
+    "that is already learned. Check this rank's data, code and device. If the cause is harmless, such as a term of "
+    f"the loss that only it has, or its own running normalizer or other state, {KEEP_RANKS}"
 )
 DRIFT = (
     "most ranks drift apart, so a rank that keeps deviating in one direction is now excluded only in extreme cases. "
-    "Likely causes are a fixed shard for each rank, a missing call of the sampler's set_epoch, or samples that last "
-    "several steps. Next: shuffle the data over all ranks in each epoch, or pass exchangeable=False if this is intended"
+    "The other tests go on. Likely causes are a fixed shard for each rank, a missing call of the sampler's set_epoch, "
+    "or state that each rank keeps, such as a replay buffer or a hidden state. Next: shuffle the data over all ranks "
+    "in each epoch; if the cause is intended, do nothing"
 )
 # Above `MAX_PERSISTENCE`, which three healthy ranks may pass for a while.
 MIN_REPORTED_PERSISTENCE = 2.0
