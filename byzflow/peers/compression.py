@@ -61,8 +61,8 @@ class Encoder:
         """
         buffers = *_list_changes(state.buffers, self.sent.buffers), *_list_changes(state.integers, self.sent.integers)
         if not is_finite(state.parameters):
-            nothing = (torch.zeros(0, dtype=dtype, device="cpu") for dtype in CHANGE_DTYPES[:2])
-            return state, Change(*nothing, *buffers)
+            codes, scales = (torch.zeros(0, dtype=dtype, device="cpu") for dtype in CHANGE_DTYPES[:2])
+            return state, Change(codes, scales, *buffers)
         if not measure_distance(self._error, None) <= step:  # that of an explosion, which the others have rejected
             self._error[:] = 0
         target = self._error

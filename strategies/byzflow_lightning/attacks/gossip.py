@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -38,6 +38,6 @@ class AttackedGossip(RobustGossip):
     ) -> None:
         super().__init__(peers, index, **options)
         keywords = self._make_peer.keywords | {"attack": attack, "attackers": attackers}
-        peer_class: type[GossipPeer] = AttackedPeer
+        peer_class: Callable[..., GossipPeer] = AttackedPeer
         self._make_peer = partial(peer_class, **keywords)
         self._peer = self._make_peer(nn.Module())  # checks the arguments
