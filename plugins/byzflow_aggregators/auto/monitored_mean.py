@@ -123,9 +123,10 @@ class MonitoredMean(Mixing):
 
 
 def _mark_excluded(history: SenderHistory, bias: BiasTest | None) -> NDArray[np.bool_]:
-    if bias is None:
-        return history.excluded_steps > 0
-    return history.excluded_steps + bias.excluded_steps > 0
+    is_excluded: NDArray[np.bool_] = history.excluded_steps > 0
+    if bias is not None:
+        is_excluded |= bias.excluded_steps > 0
+    return is_excluded
 
 
 def _score_updates(products: Floats, norms: Floats, is_included: NDArray[np.bool_], f: int) -> Floats:

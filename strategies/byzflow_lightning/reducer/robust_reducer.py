@@ -416,9 +416,17 @@ class RobustReducer(deprecated.RobustReducer):
     load_slots = load_gradient_buffers
 
     def _make_gradient_buffer(self, group: dist.ProcessGroup) -> GradientBuffer:
-        callbacks = self._aggregate_rows, self._record_audit, self._rank_status.mark_unusable
-        exchange = self.trust, self._rule.by_layer, group, self.monitor.create_shards
-        return GradientBuffer(self.aggregator, *callbacks, *exchange, self._deferred.names)
+        return GradientBuffer(
+            self.aggregator,
+            self._aggregate_rows,
+            self._record_audit,
+            self._rank_status.mark_unusable,
+            self.trust,
+            self._rule.by_layer,
+            group,
+            self.monitor.create_shards,
+            self._deferred.names,
+        )
 
     def _record_audit(self, audit: StepAudit) -> None:
         self._step_ending.record.add(audit)
