@@ -242,6 +242,8 @@ class GossipPeer:
             report["errors"] = {self._index: OWN_NOT_FINITE}
             problem = "this peer's model holds NaN or Inf, so its last training is discarded"
             remedy = "reset the optimizer's state too, as with optimizer.state.clear(). RobustGossip does that itself"
+            if self._compression is not None:
+                remedy += ". If you clamp parameters, also do so after each mix, because compression rounds them"
             log.warning("round %d: %s: %s", received.round + 1, problem, remedy)
         else:
             self._warnings.check_round(received, self._index, self._f)
@@ -259,6 +261,8 @@ class GossipPeer:
         assert self._thread is not None
         self._thread.stop()
         self._log.add_ending(self._index, self._thread.peer.unfinished, self._f)
+        if self._thread.peer.has_uncertain_result:
+            self._log.add_uncertain_result()
         self._thread = None
         self.finished = True
         if verdict := self.__verdict__():

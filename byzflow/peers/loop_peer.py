@@ -56,7 +56,7 @@ class Offer(NamedTuple):
 
 
 class _Progress(NamedTuple):
-    """The latest round of a sender, and when its offer arrived."""
+    """The latest round of a sender that is behind, and when its offer arrived."""
 
     round: int = -1
     time: float = -math.inf
@@ -87,6 +87,8 @@ class LoopPeer(LinkedNode):
         self.is_over = False
         self.unfinished: list[NodeId] = []
         """The peers that still trained when the run ended."""
+        self.has_uncertain_result = False
+        """Whether the last median lacked a model that may have reached other peers, and changed theirs."""
         self._round = 0  # the next one to finish
         self._own_offer: Offer | None = Offer(FIRST, state)
         self._offers: dict[NodeId, dict[int, Offer]] = {node: {} for node in self._since}
@@ -135,6 +137,7 @@ class LoopPeer(LinkedNode):
         self.is_over = len(done) > self._f or done >= offers.keys()
         is_behind = offers[self.id].state is None or sum(offer.type == MIXED for offer in offers.values()) > self._f
         if self.is_over or is_behind or type == DONE:
+            self.has_uncertain_result = self.is_over and self._is_any_arriving() and _do_models_differ(offers.values())
             self._end_round(await self._compute_median(offers.values()))
             if self.is_over:
                 self.unfinished = sorted(node for node, offer in offers.items() if offer.type == TRAINED)
@@ -270,7 +273,7 @@ class LoopPeer(LinkedNode):
             return
         if self._is_any_arriving() and not self._has_logged_arrival:
             self._has_logged_arrival = True
-            self.warn(f"waiting for {self._describe_absent()}. If that takes too long, {self._slow_link_remedy}")
+            self.warn(f"waiting for {self._describe_absent()}. If the time runs out, {self._slow_link_remedy}")
         await self._wait_until(is_complete, self._timeout - first_s)
 
     async def _wait_for_quorum(self, began: float) -> None:
@@ -279,12 +282,16 @@ class LoopPeer(LinkedNode):
         A faulty peer can send to this one at once, and let others wait. Each of their rounds then takes a timeout
         besides their training. They have only so many rounds to go, so this wait ends.
         """
-        while not self._has_quorum() and len(self.network.lines.keys() | self._leavers) >= self.quorum:
+
+        def is_decided() -> bool:
+            return self._has_quorum() or len(self.network.lines.keys() | self._leavers) < self.quorum
+
+        while not is_decided():
             progress = max([began, *(self._progress[node].time for node in self._list_absent())])
             remaining = progress + 2 * self._timeout - time.monotonic()
             if remaining <= 0:
                 break
-            await self._wait_until(self._has_quorum, remaining)
+            await self._wait_until(is_decided, remaining)
         if not self._has_quorum():
             remedy = self._slow_link_remedy if self._is_any_arriving() else "start them, or raise timeout"
             raise QuorumLost(
@@ -358,7 +365,7 @@ class LoopPeer(LinkedNode):
         if latest >= self._round:
             offers[latest] = Offer(message.type, message.value and State(*message.value), now)
         self._offers[node] = offers
-        if latest > self._progress[node].round:
+        if self._progress[node].round < latest < self._round:
             self._progress[node] = _Progress(latest, now)
         epoch_s = now - self._offer_times.get(node, -math.inf)
         self._offer_times[node] = now
@@ -413,3 +420,8 @@ class LoopPeer(LinkedNode):
         self._dial_reasons[node] = reason
         if not reason.endswith(EARLIER_RUN) and self._dial_errors.should_log((url, reason)):
             self.warn(f"node {node}: {reason}")
+
+
+def _do_models_differ(offers: Iterable[Offer]) -> bool:
+    models = [offer.state.parameters for offer in offers if offer.state]
+    return not all(model.equal(models[0]) for model in models[1:])

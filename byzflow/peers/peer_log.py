@@ -27,6 +27,7 @@ log = getLogger("byzflow")
 MAX_UNMIXED_WEIGHT = 0.1
 CUT_SHORT = "cut short"
 PARTITION = "partition"
+FINAL_MODEL = "final model"
 
 
 class PeerLog:
@@ -37,7 +38,7 @@ class PeerLog:
     """
 
     needs_attention = False
-    """Whether the run was cut short for this peer, or may have split."""
+    """Whether the run was cut short for this peer, or may have ended with several models."""
     _states: Mapping[str, str] = {}  # of `Verdict.training`
 
     def __init__(
@@ -89,6 +90,14 @@ class PeerLog:
         )
         self._states = {**self._states, CUT_SHORT: text}
         self.needs_attention |= index in unfinished
+
+    def add_uncertain_result(self) -> None:
+        text = (
+            "The run ended while a model was still arriving, so the final models of the peers may differ. "
+            "Next: compare them, and raise timeout."
+        )
+        self._states = {**self._states, FINAL_MODEL: text}
+        self.needs_attention = True
 
     def judge(self) -> Verdict | None:
         if not self._rounds.rounds:

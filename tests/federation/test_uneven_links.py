@@ -98,6 +98,45 @@ def test_all_healthy_peers_finish_whenever_the_faulty_ones_reach_them(count, f, 
         assert max(mixes) > MIXES / 2, seed
 
 
+def make_connected_peer(monkeypatch):
+    """Return peer 0 of four, after the first model. It needs a loop with virtual time."""
+    monkeypatch.setattr(loop_peer, "time", SimpleNamespace(monotonic=asyncio.get_running_loop().time))
+    monkeypatch.setattr(asyncio, "to_thread", call_at_once)
+    addresses = {node: Address("127.0.0.1", 1 + node, "127.0.0.1") for node in range(4)}
+    peer = LoopPeer(0, addresses, LoopContract("", "", 2), STATE, f=1, timeout=TIMEOUT_S, keys=None)
+    peer.network.lines = dict.fromkeys([1, 2, 3])
+    peer.network.post = Mock()
+    peer._end_round(STATE)
+    return peer
+
+
+@pytest.mark.parametrize(("arrival", "shift", "is_uncertain"), [("50%", 1, True), ("50%", 0, False), ("", 1, False)])
+def test_a_last_model_that_is_still_arriving_makes_the_result_uncertain(arrival, shift, is_uncertain, monkeypatch):
+    async def finish():
+        peer = make_connected_peer(monkeypatch)
+        peer.network.describe_arrival = lambda node: arrival
+        for node in 1, 2:
+            peer._keep_offer(Message(loop_peer.DONE, [STATE.parameters + shift, STATE.buffers], node, 1))
+        await peer.finish(STATE)
+        return peer.has_uncertain_result
+
+    assert run_in_virtual_time(finish()) == is_uncertain
+
+
+def test_the_wait_for_needed_peers_ends_when_they_are_gone(monkeypatch):
+    async def measure_wait():
+        loop = asyncio.get_running_loop()
+        peer = make_connected_peer(monkeypatch)
+        loop.call_later(1.1 * TIMEOUT_S, peer.network.lines.clear)
+        loop.call_later(1.2 * TIMEOUT_S, peer.changed.set)
+        began = loop.time()
+        with pytest.raises(QuorumLost):
+            await peer.exchange(STATE)
+        return loop.time() - began
+
+    assert run_in_virtual_time(measure_wait()) == pytest.approx(1.2 * TIMEOUT_S)
+
+
 @pytest.mark.medium
 def test_a_model_on_its_way_is_reported_with_its_progress(monkeypatch):
     """Peer 1 sends half of its model, and then only the wait can end."""
