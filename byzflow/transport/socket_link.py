@@ -61,7 +61,7 @@ class SocketLink(Link, asyncio.BufferedProtocol):
     """Why the peer's certificate is not valid now: it has expired, or its time has not come."""
     slow: bool = False
     """Whether the link ended because the peer was silent, too slow, or gone within a frame."""
-    frame_timeout_s: float = 0.0
+    _frame_timeout_s: float = 0.0
     """The time that any frame may take while its bytes keep arriving. Set it once the peer is known."""
 
     def __init__(
@@ -104,7 +104,7 @@ class SocketLink(Link, asyncio.BufferedProtocol):
     def address(self) -> str:
         return str(self.where[0])
 
-    def describe_arrival(self) -> str:
+    def _describe_arrival(self) -> str:
         """Return the progress and the speed of the arrays that are arriving, or ""."""
         if self._stage != "body" or not self._body_length:
             return ""
@@ -310,7 +310,7 @@ class SocketLink(Link, asyncio.BufferedProtocol):
         self._frame_started_at = min(now, self._frame_started_at + loop_delay)
         reading = not self._paused
         allowed_s = SILENCE_TIMEOUT_S + (self._body_length / MIN_BYTES_PER_S if self._stage == "body" else 0)
-        allowed_s = max(allowed_s, self.frame_timeout_s)
+        allowed_s = max(allowed_s, self._frame_timeout_s)
         if reading and now - self._last_byte_at > SILENCE_TIMEOUT_S:
             self._close_as_too_slow("silent", f"{self.peer} has been silent for {SILENCE_TIMEOUT_S:g} s")
         elif reading and (self._stage != "prefix" or self._filled) and now - self._frame_started_at > allowed_s:

@@ -162,7 +162,7 @@ def test_a_model_on_its_way_is_reported_with_its_progress(monkeypatch):
             else:
                 network = peer._thread.peer.network
                 peer._thread.call(wait_until(lambda: network.describe_arrival(1).startswith("50%")))
-                assert network.lines[1].link.frame_timeout_s == WAIT_S
+                assert network.lines[1].link._frame_timeout_s == WAIT_S
                 peer._thread.peer._timeout = 0.01
                 with pytest.raises(QuorumLost, match=r"arriving: 50% of 0\.04\d* MB at .* Mbit/s.*compression="):
                     peer.mix()
@@ -181,7 +181,7 @@ def test_only_a_known_peer_may_send_below_the_usual_rate(frame_timeout_s, arrive
         transport = Mock(get_extra_info=lambda name: None)
         link = SocketLink(Limits(), None, lambda link: Budget(1 << 20), lambda link: None)
         link.connection_made(transport)
-        link.frame_timeout_s = frame_timeout_s
+        link._frame_timeout_s = frame_timeout_s
         head, bodies, _ = encode_frame(Frame("model", 1, torch.zeros(16)), 0, Limits())
         for byte in head + bytes(bodies[0]):
             await asyncio.sleep(0.5)

@@ -321,7 +321,7 @@ class TcpNetwork:
     def describe_arrival(self, node: NodeId) -> str:
         """Return the progress of the arrays that are arriving from a node, or ""."""
         connection = self.lines.get(node)
-        return "" if connection is None else connection.link.describe_arrival()
+        return "" if connection is None else connection.link._describe_arrival()
 
     def disconnect(self, node: NodeId, reason: str) -> None:
         """End the connection to a node, which may connect again."""
@@ -422,7 +422,7 @@ class TcpNetwork:
         await self.hub.keep(url, register_in_time, str(self.me), on_trouble=self.on_trouble)
 
     async def _receive_until_closed(self, node: NodeId, link: SocketLink, first: Frame | None = None) -> None:
-        link.frame_timeout_s = self._frame_timeout
+        link._frame_timeout_s = self._frame_timeout
         connection = self.lines[node] = _Connection(link)
         self._open_connections.append(connection)
         if first is not None:
