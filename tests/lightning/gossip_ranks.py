@@ -85,7 +85,7 @@ if __name__ == "__main__":
     folder, scenario, *peers = sys.argv[1:]
     prepare_forks()
     context = multiprocessing.get_context("fork")
-    sites = 3 if scenario == "healthy" or scenario.startswith("rank") else 1
+    sites = 3 if scenario in ("healthy", "compressed") or scenario.startswith("rank") else 1
     ended = context.Barrier(2 * sites)
     ranks = [
         context.Process(target=run_rank, args=(Path(folder), scenario, peers, site, rank, ended), daemon=True)
