@@ -19,9 +19,9 @@ from torch import Tensor
 from byzflow.common.mapped_arrays import allocate_mapped, copy_to_mapped
 from byzflow.common.numerics import is_finite
 from byzflow.errors import WireError
+from byzflow.peers.module_contract import CODE_BITS
 from byzflow.peers.module_state import State
 
-CODE_BITS = {"int8": 8, "int4": 4}
 BLOCK_NUMBERS = 128  # with one scale
 CHUNK_BLOCKS = 512  # so that temporary arrays stay in the cache
 MAX_ERROR_STEPS = 0.5  # a larger error of a code could make its sender look faulty

@@ -22,12 +22,10 @@ from byzflow.common.numerics import is_finite
 from byzflow.common.output_files import prepare_rounds_file
 from byzflow.errors import ActorError, ArgumentError, FederationError, ModelError, SpecError
 from byzflow.operators import Operator
-from byzflow.peers.compressing_peer import CompressingPeer
-from byzflow.peers.compression import CODE_BITS, Change
 from byzflow.peers.links import Address
 from byzflow.peers.loop_peer import LoopPeer
 from byzflow.peers.mixer import MixOptions, Received, Report, make_mixer
-from byzflow.peers.module_contract import ModuleContract
+from byzflow.peers.module_contract import CODE_BITS, ModuleContract
 from byzflow.peers.module_state import ModuleState, State, check_patterns, compute_hash, list_patterns
 from byzflow.peers.module_warnings import ModuleWarnings
 from byzflow.peers.network.messages import NodeId
@@ -280,6 +278,9 @@ class GossipPeer:
         make_peer: Callable[..., LoopPeer] = LoopPeer
         arrays = len(state)
         if self._compression is not None:
+            from byzflow.peers.compressing_peer import CompressingPeer
+            from byzflow.peers.compression import Change
+
             terms["compression"] = self._compression
             make_peer = partial(CompressingPeer, bits=CODE_BITS[self._compression])
             arrays = len(Change._fields)

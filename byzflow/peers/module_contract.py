@@ -12,6 +12,7 @@ from byzflow.peers.network.protocol import SPLIT_TERM, Contract
 from byzflow.transport.handshake import OtherTerms
 
 log = getLogger("byzflow")
+CODE_BITS = {"int8": 8, "int4": 4}  # of each compression
 NAMES_TERM = SPLIT_TERM  # the only term that a peer of version 0.12 accepts without having it
 SWAPPED_BUFFERS = (
     "another peer has equal buffers in another order, and they are mixed by position: if training changes them, "

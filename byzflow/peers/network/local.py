@@ -8,15 +8,17 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from logging import getLogger
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from byzflow.actors.mailbox import Mailbox, Message
 from byzflow.common.name_lists import join_names
 from byzflow.errors import FederationError, MailboxFull, NotANeighbour, QuorumLost
 from byzflow.peers.network.messages import SUPERVISOR, Heard, NodeId
 from byzflow.peers.network.quantized import wrap_values
-from byzflow.topology.topology import Topology
-from byzflow.topology.varying import Varying
+from byzflow.topology.graph import Topology
+
+if TYPE_CHECKING:
+    from byzflow.topology.varying import Varying
 
 log = getLogger("byzflow")
 MAX_ROUNDS_AHEAD = 2  # rounds that a sender may be ahead
@@ -354,7 +356,7 @@ class LocalNetwork:
 
     def graph(self, round: int | None) -> Topology:
         """Return the graph of a round; for None that of round 0."""
-        return self.topology.at(round or 0) if isinstance(self.topology, Varying) else self.topology
+        return self.topology if isinstance(self.topology, Topology) else self.topology.at(round or 0)
 
     @staticmethod
     def check_neighbours(graph: Topology, sender: NodeId, to: Sequence[NodeId]) -> None:

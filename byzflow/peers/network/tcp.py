@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from torch import Tensor
 
@@ -21,13 +21,15 @@ from byzflow.peers.network.local import LocalNetwork, NodeMailbox, Traffic
 from byzflow.peers.network.messages import NodeId
 from byzflow.peers.network.protocol import BUSY, READING_TERMS, REGISTERED, Check, Contract, OtherReading
 from byzflow.peers.network.quantized import get_stored, widen
-from byzflow.topology.topology import Topology
-from byzflow.topology.varying import Varying
+from byzflow.topology.graph import Topology
 from byzflow.transport.handshake import OTHER_TERMS, OtherTerms, Refused
 from byzflow.transport.hub import HANDSHAKE_TIMEOUT_S, Hub, OnTrouble
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame
 from byzflow.transport.socket_link import SocketLink
+
+if TYPE_CHECKING:
+    from byzflow.topology.varying import Varying
 
 MAX_OUTBOX_MESSAGES = 8  # a node for which more are waiting does not read them
 MAX_RESENT_MESSAGES = 3  # sent again to a node that connects
@@ -279,7 +281,7 @@ class TcpNetwork:
 
     def graph(self, round: int | None) -> Topology:
         """Return the graph of a round; for None that of round 0."""
-        return self.topology.at(round or 0) if isinstance(self.topology, Varying) else self.topology
+        return self.topology if isinstance(self.topology, Topology) else self.topology.at(round or 0)
 
     async def send(self, sender: NodeId, to: Sequence[NodeId], type: str, value: Any, round: int | None) -> None:
         """Send a message to these nodes, without waiting for them. Nodes that are not connected miss it."""
@@ -465,7 +467,7 @@ class TcpNetwork:
                 raise WireError("of no round" if round is None else "of a round, and there are none here")
             is_near = round is None or self._mailbox.accepts_round(round)
             graph = self.graph(round if is_near else self._mailbox.round)  # a peer must not choose which are made
-            is_open_to_all = self._mode.is_asynchronous and isinstance(self.topology, Varying)
+            is_open_to_all = self._mode.is_asynchronous and not isinstance(self.topology, Topology)
             if node not in graph.in_neighbours(self.me) and not is_open_to_all:
                 raise WireError("not a neighbour")
             if is_near and version != graph.version:
