@@ -104,14 +104,6 @@ class SocketLink(Link, asyncio.BufferedProtocol):
     def address(self) -> str:
         return str(self.where[0])
 
-    def _describe_arrival(self) -> str:
-        """Return the progress and the speed of the arrays that are arriving, or ""."""
-        if self._stage != "body" or not self._body_length:
-            return ""
-        seconds = max(self._loop.time() - self._frame_started_at, MIN_MEASURED_S)
-        progress = f"{self._filled / self._body_length:.0%} of {self._body_length / 1e6:.3g} MB"
-        return f"{progress} at {8e-6 * self._filled / seconds:.3g} Mbit/s"
-
     def refuse(self, message: str) -> None:
         self._abort_link(message)
 
@@ -353,3 +345,17 @@ class SocketLink(Link, asyncio.BufferedProtocol):
             self._budget.cancel_request(self._on_budget_granted)
             self._release_budget(self._held_bytes)
         self._on_close(self)
+
+
+def describe_arrival(link: SocketLink) -> str:
+    """Return the progress and the speed of the arrays that are arriving, or ""."""
+    if link._stage != "body" or not link._body_length:
+        return ""
+    seconds = max(link._loop.time() - link._frame_started_at, MIN_MEASURED_S)
+    progress = f"{link._filled / link._body_length:.0%} of {link._body_length / 1e6:.3g} MB"
+    return f"{progress} at {8e-6 * link._filled / seconds:.3g} Mbit/s"
+
+
+def allow_slow_frames(link: SocketLink, seconds: float) -> None:
+    """Let each frame of a known peer take this long, however low its rate is."""
+    link._frame_timeout_s = seconds

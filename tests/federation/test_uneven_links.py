@@ -19,7 +19,7 @@ from byzflow.peers.loop_peer import LoopContract, LoopPeer
 from byzflow.peers.module_state import State
 from byzflow.transport.link import Frame
 from byzflow.transport.quota import Budget
-from byzflow.transport.socket_link import SocketLink
+from byzflow.transport.socket_link import SocketLink, allow_slow_frames
 from byzflow.transport.wire import Limits, encode_frame
 from tests.federation.loop_peers import WAIT_S, run_sites
 from tests.tiers import weekly_case
@@ -181,7 +181,7 @@ def test_only_a_known_peer_may_send_below_the_usual_rate(frame_timeout_s, arrive
         transport = Mock(get_extra_info=lambda name: None)
         link = SocketLink(Limits(), None, lambda link: Budget(1 << 20), lambda link: None)
         link.connection_made(transport)
-        link._frame_timeout_s = frame_timeout_s
+        allow_slow_frames(link, frame_timeout_s)
         head, bodies, _ = encode_frame(Frame("model", 1, torch.zeros(16)), 0, Limits())
         for byte in head + bytes(bodies[0]):
             await asyncio.sleep(0.5)

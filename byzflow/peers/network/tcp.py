@@ -26,7 +26,7 @@ from byzflow.transport.handshake import OTHER_TERMS, OtherTerms, Refused
 from byzflow.transport.hub import HANDSHAKE_TIMEOUT_S, Hub, OnTrouble
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame
-from byzflow.transport.socket_link import SocketLink
+from byzflow.transport.socket_link import SocketLink, allow_slow_frames, describe_arrival
 
 if TYPE_CHECKING:
     from byzflow.topology.varying import Varying
@@ -323,7 +323,7 @@ class TcpNetwork:
     def describe_arrival(self, node: NodeId) -> str:
         """Return the progress of the arrays that are arriving from a node, or ""."""
         connection = self.lines.get(node)
-        return "" if connection is None else connection.link._describe_arrival()
+        return "" if connection is None else describe_arrival(connection.link)
 
     def disconnect(self, node: NodeId, reason: str) -> None:
         """End the connection to a node, which may connect again."""
@@ -424,7 +424,7 @@ class TcpNetwork:
         await self.hub.keep(url, register_in_time, str(self.me), on_trouble=self.on_trouble)
 
     async def _receive_until_closed(self, node: NodeId, link: SocketLink, first: Frame | None = None) -> None:
-        link._frame_timeout_s = self._frame_timeout
+        allow_slow_frames(link, self._frame_timeout)
         connection = self.lines[node] = _Connection(link)
         self._open_connections.append(connection)
         if first is not None:
