@@ -216,6 +216,8 @@ class SocketLink(Link, asyncio.BufferedProtocol):
     async def _wait_until_writable(self) -> None:
         await self._yield_to_event_loop()
         await self._writable.wait()
+        if self._transport is not None and self._transport.is_closing():
+            await self._closed.wait()  # after a failed write, asyncio gives the reason in its next turn
 
     def _write_chunk(self, piece: memoryview) -> None:
         if self._close_reason or self._transport is None:

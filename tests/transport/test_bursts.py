@@ -12,9 +12,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from byzflow.errors import LinkClosed
 from byzflow.transport.hub import Hub
 from byzflow.transport.link import STEPS_PER_YIELD, Frame, Link
-from byzflow.transport.socket_link import CHUNK_BYTES
+from byzflow.transport.socket_link import CHUNK_BYTES, shut_down_socket
 
 FRAME_COUNT = 10 * STEPS_PER_YIELD  # small frames: a socket takes all of them before anybody reads
 
@@ -84,7 +85,7 @@ def test_a_large_tensor_leaves_the_event_loop_to_others() -> None:
     async def main() -> None:
         async with open_tcp_links() as (sender, _):
             transport = sender._transport  # type: ignore[attr-defined]
-            sender._transport = SimpleNamespace(write=len, abort=transport.abort)  # type: ignore[attr-defined]
+            sender._transport = SimpleNamespace(write=len, abort=transport.abort, is_closing=transport.is_closing)
             counter = LoopTurnCounter()
             running = asyncio.create_task(counter.count_turns())
             await sender.send(Frame("message", 1, torch.ones(10 * STEPS_PER_YIELD * CHUNK_BYTES // 4)))
@@ -107,3 +108,16 @@ def test_a_request_that_is_cancelled_before_its_first_byte_leaves_the_link_alone
             assert (await receiver.recv()).kind == "message"
 
     asyncio.run(main())
+
+
+def test_a_burst_ends_at_the_first_write_that_fails(caplog):
+    """asyncio reports the failure only in its next turn, and until then it warns of each further write."""
+
+    async def send_to_broken_socket():
+        async with open_tcp_links() as (sender, _):
+            shut_down_socket(sender._transport.get_extra_info("socket"))
+            with pytest.raises(LinkClosed, match="Broken pipe"):
+                await sender.send(Frame("arrays", 0, [torch.ones(3) for _ in range(FRAME_COUNT)]))
+
+    asyncio.run(send_to_broken_socket())
+    assert [record for record in caplog.records if record.name == "asyncio"] == []
