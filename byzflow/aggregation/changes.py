@@ -77,15 +77,23 @@ class Track:
 
     @classmethod
     def load(cls, state: Mapping[str, Any], level: Level) -> Track:
-        return cls(*[state.get(key, 0) for key in _list_stored_keys(level.name)])
+        return cls(**{field: state.get(key, 0) for field, key in _name_stored_keys(level.name).items()})
 
     def save(self, state: SenderState, level: Level) -> None:
-        state.update(zip(_list_stored_keys(level.name), vars(self).values(), strict=True))
+        for field, key in _name_stored_keys(level.name).items():
+            state[key] = getattr(self, field)
 
 
 @cache
-def _list_stored_keys(name: str) -> tuple[str, ...]:
-    return f"has {name} jump", f"{name} rounds", f"last {name}", f"usual log {name}", f"{name} variance"
+def _name_stored_keys(name: str) -> dict[str, str]:
+    """Return the key in checkpoints for each field of a `Track`."""
+    return {
+        "has_jump": f"has {name} jump",
+        "rounds": f"{name} rounds",
+        "last": f"last {name}",
+        "usual_log": f"usual log {name}",
+        "variance": f"{name} variance",
+    }
 
 
 def list_changes(state: Mapping[str, Any]) -> list[Evidence]:
