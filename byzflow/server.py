@@ -33,6 +33,7 @@ from byzflow.operators import Operator
 from byzflow.registry.auto import USE_AUTO, describe_choice, replace_auto
 from byzflow.registry.policies import RULE_KEY, read_policy
 from byzflow.registry.spec import format_stored_spec, parse
+from byzflow.verdicts.hosts import SERVER
 from byzflow.verdicts.rounds import MAX_NAMES, RoundLog, convert_report
 from byzflow.verdicts.tables import shorten_line
 from byzflow.verdicts.verdict import Verdict, judge_rounds
@@ -102,8 +103,7 @@ class RobustServer:
     (tensor([1., 1.]), ['Graz'])
     """
 
-    _runner_class = RoundRunner
-    _host = "RobustServer"
+    _host = SERVER
     _last_report: Mapping[str, Any] = {}
     _centres: tuple[NDArray[Any], ...] | None = ()  # of the last rounds' samples; None after the check for models
     _max_validated: int | None = None
@@ -149,6 +149,7 @@ class RobustServer:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, _has_written_report=False)  # the file may have grown since
+        self._runner.host = self._host
         if "_rule" not in state:  # up to version 0.10; 0.9 stored only the rule of its policy
             policy = state.get("_policy") or read_policy({RULE_KEY: state.get("_auto_rule", "")})
             self._runner.server_loss = self._server_loss
@@ -267,14 +268,15 @@ class RobustServer:
         return str(self._runner.operator)
 
     def _make_runner(self, rule: Tolerance, f: int | None, has_pool: bool) -> RoundRunner:
-        runner = self._runner_class(Operator())
+        runner = RoundRunner(Operator())
         runner.set_f(rule, f)
         runner.host = self._host
         runner.trusted = self._trusted
         runner.server_loss = self._server_loss
         runner.max_validated = self._max_validated
         if runner.operator.needs_server_update:
-            raise SpecError(f"{runner.operator} needs an update of the server, which {self._host} lacks: use 'auto'")
+            problem = f"{runner.operator} needs an update of the server, which {self._host.name} lacks"
+            raise SpecError(f"{problem}: use 'auto'")
         runner.check_options(runner.operator, has_pool)
         if self._sizes is not None:
             check_sizes(self._sizes, runner.operator, runner.f)

@@ -45,7 +45,7 @@ class LossCalls:
             self._reported_seconds = self._seconds
             self._runner.log_round(INFO, f"still validating, after {self._describe_cost()}")
             remedies = "evaluate fewer samples"
-            for option in self._runner.loss_options:
+            for option in self._runner.host.faster_validation:
                 if option != MAX_VALIDATED or option in self._runner.operator.accepts:
                     remedies += f", or {REMEDIES[option]}"
             problem = f"validation takes over {SLOW_VALIDATION_S:g} s"
@@ -53,4 +53,4 @@ class LossCalls:
         return result
 
     def _describe_cost(self) -> str:
-        return f"{self._count} calls of server_loss and {self._seconds:.1f} s"
+        return f"{self._count} calls of {self._runner.host.loss_option} and {self._seconds:.1f} s"

@@ -17,6 +17,7 @@ from byzflow.engine.screening import ScreenedMixing
 from byzflow.errors import sanitize_line
 from byzflow.operators import Operator
 from byzflow.rows import AnyRows, Rows
+from byzflow.verdicts.hosts import Host
 from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS
 
 # An odd number also finds an attack in each second round.
@@ -32,8 +33,6 @@ SPARSE = (
     "the updates are sparse, as with top-k compression or large embeddings, so they are hard to compare, and an "
     "attacker may stay unnoticed. "
 )
-SERVER_VALIDATION = "Give the server validation data: server_loss, or data.server_share in a config file"
-PEER_VALIDATION = "Give each peer validation data: validation_loss"
 UNCHANGED = (
     "no participant changed the model: the learning rate is 0, or the steps are too small for the precision of its "
     "numbers"
@@ -90,7 +89,7 @@ class Monitor:
         updates: Observation,
         frozen: Mapping[str, Collection[Hashable]],
         aggregate: Any,
-        is_peer: bool,
+        host: Host,
     ) -> list[str]:
         """Return the new warnings after a round. `frozen` has the senders that change each frozen array."""
         if not f or len(updates.senders) <= 2 * f:  # missing senders vote for no change, and lower all limits
@@ -104,12 +103,12 @@ class Monitor:
         if isinstance(operator.parts[-1], ScreenedMixing) and not operator.needs_server_loss:
             self._sparse_rounds = self._sparse_rounds + 1 if _is_sparse(updates.sample) else 0
             if self._sparse_rounds >= MIN_COMPARED_ROUNDS:
-                warnings["sparse"] = SPARSE + (PEER_VALIDATION if is_peer else SERVER_VALIDATION)
+                warnings["sparse"] = SPARSE + host.validation_advice
         new = {kind: text for kind, text in warnings.items() if text and kind not in self._has_warned}
         self._has_warned.update(new)
         self._frozen_rounds.update(frozen.keys())
         due = {name: nodes for name, nodes in frozen.items() if self._frozen_rounds[name] == MIN_COMPARED_ROUNDS}
-        frozen_warnings = _describe_frozen(operator, f, due, aggregate, is_peer) if due else ()
+        frozen_warnings = _describe_frozen(operator, f, due, aggregate, host) if due else ()
         return [*new.values(), *frozen_warnings]
 
 
@@ -152,12 +151,12 @@ def _is_sparse(sample: NDArray[Any]) -> bool:
 
 
 def _describe_frozen(
-    operator: Operator, f: int, frozen: Mapping[str, Collection[Hashable]], aggregate: Any, is_peer: bool
+    operator: Operator, f: int, frozen: Mapping[str, Collection[Hashable]], aggregate: Any, host: Host
 ) -> Iterator[str]:
     """Yield a warning for the arrays that the other senders still change a little, and one for those that stay."""
     passes = ArrayPasses(Rows.of([aggregate]))
     moving = {name for name, peaks in zip(passes.names, passes.norms.peaks, strict=True) if peaks.any()}
-    place = "at the peers, with local=" if is_peer else "on the clients, and do not send them"
+    place = host.place_of_own_layers
 
     def list_senders(names: Iterable[str]) -> str:
         return join_names(dict.fromkeys(f"node {node}" for name in names for node in frozen[name]), MAX_NAMES)
@@ -170,7 +169,7 @@ def _describe_frozen(
         )
     if unlearned := [name for name in frozen if name not in moving]:
         remedies = f'use "auto" with a lower f, or keep such personal layers {place}'
-        if "trusted" in operator.accepts and not is_peer:
+        if "trusted" in operator.accepts and host.has_trusted_nodes:
             remedies += ". Or check these clients, and add them to trusted_nodes"
         yield sanitize_line(
             f"the model does not learn {join_names(unlearned, MAX_NAMES)}: at most f={f} clients change each of these "

@@ -33,11 +33,12 @@ from byzflow.aggregation.tolerance import Tolerance
 from byzflow.engine.declared_state import Exclusion, get_sender_state
 from byzflow.engine.extras import get_declared_extras
 from byzflow.engine.result import Aggregation
-from byzflow.errors import SpecError, sanitize_line
+from byzflow.errors import ByzflowError, SpecError, sanitize_line
 from byzflow.operators import Operator
 from byzflow.registry.auto import list_server_state
 from byzflow.verdicts.evidence import FILTERED, SENTENCES, Source, is_credible
-from byzflow.verdicts.protection import PEER, UNSUITABLE, WRONG, Basis
+from byzflow.verdicts.hosts import Host
+from byzflow.verdicts.protection import UNSUITABLE, WRONG, Basis
 
 TRUSTED = "trusted"
 MAX_LOGGED_RETURNS = 2
@@ -69,17 +70,12 @@ class RoundRunner:
     pool: Any = None
     """With a loss, a `LossPool` computes it. Without one, a `RoundPool` aggregates."""
     max_validated: int | None = None
-    loss_options: tuple[str, ...] = (MAX_VALIDATED, "pool")
-    """The options with which this host's user can make validation faster."""
     needs_audit = True
     tolerates_minority = False
     """Whether f is the largest minority of the round."""
-    host = ""
-    """The name of the user's class, for the verdict's advice."""
+    host = Host()
     raised_f = 0
     """The f of the latest round, if the aggregator has raised it. `f` stays the one from which each round starts."""
-    _logger_name = "byzflow"
-    _log_levels = WARNING, INFO  # of an exclusion, and of one that recurs
     _logged_subjects: Mapping[str, tuple[Any, ...]] = {}  # by kind of line
     _logged_tolerance = (-1, INFO)  # f, and the level of its line
     _always_shares_state = False
@@ -103,7 +99,7 @@ class RoundRunner:
 
     @cached_property
     def _loss_check(self) -> LossCheck:
-        return LossCheck()
+        return LossCheck(self.host.loss_option)
 
     @property
     def evidence(self) -> Mapping[Any, Any]:
@@ -146,23 +142,28 @@ class RoundRunner:
 
     def check_options(self, operator: Operator, has_pool: bool, excluded: Collection[Any] = ()) -> None:
         """Raise SpecError if the aggregator needs an option that is missing, or would ignore one."""
-        check_server_loss(operator, self.server_loss, has_pool=has_pool)
+        check_server_loss(operator, self.server_loss, has_pool=has_pool, option=self.host.loss_option)
         check_max_validated(operator, self.max_validated)
         check_trusted(operator, self.trusted, excluded)
 
     def log_tolerance(self, rule: Tolerance, asked: int, members: int, rounds: int, prefix: str) -> None:
         """Log an f that the user has not given, when it changes or when the members outgrow the samples."""
         if rule.chooses_f and self._logged_tolerance != (self.f, WARNING):
-            level, line = rule.describe_f(self.f, asked, members, rounds)
+            level, line = rule.describe_f(self.f, asked, members, rounds, self.host.loss_option)
             if (self.f, level) != self._logged_tolerance:
                 self._logged_tolerance = self.f, level
-                getLogger(self._logger_name).log(level, "%s: %s", prefix, line)
+                getLogger(self.host.logger).log(level, "%s: %s", prefix, line)
 
     def aggregate_rows(self, rows: Any, missing: int, **options: Any) -> Aggregation:
         """Call `aggregate_round`, on the pool if that has no losses to compute."""
         is_local = self.pool is None or self.server_loss is not None
         aggregate = aggregate_round if is_local else self.pool.aggregate_round
-        return aggregate(self.operator, rows, missing, f=self.f, audit=self.needs_audit, **options)
+        try:
+            return aggregate(self.operator, rows, missing, f=self.f, audit=self.needs_audit, **options)
+        except ByzflowError as error:
+            if self.host.loss_option != SERVER_LOSS:  # a plugin knows only the name of its extra
+                error.args = (str(error).replace(SERVER_LOSS, self.host.loss_option),)
+            raise
 
     def record_sampling(self, asked: int, members: int) -> None:
         """Prepare a round that asks so many of the members."""
@@ -221,8 +222,9 @@ class RoundRunner:
             updates = None
         if updates is not None:
             damped = list_damped(self.operator, self.state, senders)
+            level = self.host.exclusion_levels[0]
             for node in damped:
-                self.log_once("damped", self._log_levels[0], f"node {node} is unusual: {SENTENCES[Source.DRIFT]}", node)
+                self.log_once("damped", level, f"node {node} is unusual: {SENTENCES[Source.DRIFT]}", node)
             # An aggregator with a history of ranks may exclude nobody, so the monitor judges the directions itself.
             screened = None if declares_history(self.operator) else exclusions
             validation = report_server_loss(self.operator, self.state)._replace(warning=doubt)
@@ -242,8 +244,8 @@ class RoundRunner:
         if updates is None:
             return
         frozen = {name: [senders[row] for row in rows] for name, rows in result.frozen}
-        is_peer = self.host == PEER
-        for warning in self._monitor.list_warnings(self.operator, self.round_f, updates, frozen, result.value, is_peer):
+        warnings = self._monitor.list_warnings(self.operator, self.round_f, updates, frozen, result.value, self.host)
+        for warning in warnings:
             self._log(WARNING, warning)
 
     def store_state(self, state: State, senders: Sequence[Any]) -> dict[Any, Exclusion] | None:
@@ -321,8 +323,8 @@ class RoundRunner:
             basis["f"] = int(self.round_f)
         if self.raised_f:
             basis["is_raised"] = True
-        if self.host and self.operator.parts[-1]._raised_f_state:
-            basis["host"] = self.host
+        if self.host.name and self.operator.parts[-1]._raised_f_state:
+            basis["host"] = self.host.name
         first, latest, *_ = report_server_loss(self.operator, self.state)
         if first is not None and latest is not None and math.isfinite(first + latest):
             basis["first_loss"] = float(first)
@@ -348,7 +350,7 @@ class RoundRunner:
             line = f"node {node} {change}"
             if node in current and len(self._quiet_nodes) >= MAX_LOGGED_RETURNS:
                 self._quiet_nodes |= {node}
-            level = self._log_levels[node in self._quiet_nodes]
+            level = self.host.exclusion_levels[node in self._quiet_nodes]
             if self.neutral == "own":  # no warning, since each neighbour would repeat it
                 level = min(level, INFO)
                 line = f"at node {first}, {line}"
@@ -357,7 +359,7 @@ class RoundRunner:
             self._quiet_nodes |= returned
 
     def _log(self, level: int, line: str) -> None:
-        getLogger(self._logger_name).log(level, "%s", line)
+        getLogger(self.host.logger).log(level, "%s", line)
 
 
 def node_sort_key(node: Any) -> tuple[bool, Any]:

@@ -40,24 +40,31 @@ MIN_ROUNDED_LOSSES = 3
 
 
 def check_server_loss(
-    operator: Operator, server_loss: Any, example: str = "loss_on_my_data", has_pool: bool = False, rule: str = "auto"
+    operator: Operator,
+    server_loss: Any,
+    example: str = "loss_on_my_data",
+    has_pool: bool = False,
+    rule: str = "auto",
+    option: str = SERVER_LOSS,
 ) -> None:
     """Raise SpecError if the aggregator needs the function and lacks it, or ignores it.
 
-    For the messages, `example` stands for such a function, and `rule` for an aggregator that uses one at this host.
+    In the messages, `option` takes a function such as `example`, and `rule` is an aggregator that uses one.
     """
     if server_loss is None:
         if operator.needs_server_loss:
-            raise SpecError(f"{operator} needs the loss of a model on the server's data: pass server_loss={example}")
+            raise SpecError(f"{operator} needs the loss of a model on the server's data: pass {option}={example}")
     elif not operator.needs_server_loss:
-        raise SpecError(f"{operator} does not use a loss of the server: {_advise_on_unused_loss(operator, rule)}")
+        is_mean = [stage.name for stage in operator.parts] == ["mean"]
+        remedy = f"remove {option}, or use {rule!r} {'with f > 0' if is_mean else 'for the whole model'}"
+        raise SpecError(f"{operator} does not use a loss of the server: {remedy}")
     elif isinstance(server_loss, str) and has_pool:
         return  # the name of a function on a remote worker
     elif not callable(server_loss):
-        raise ArgumentError(f"server_loss must be a function from a model to a loss, got {type(server_loss).__name__}")
+        raise ArgumentError(f"{option} must be a function from a model to a loss, got {type(server_loss).__name__}")
     elif _needs_two_arguments(server_loss):
         raise ArgumentError(
-            f"server_loss must take one argument, the model, and yours takes {signature(server_loss)!s:.100}, like "
+            f"{option} must take one argument, the model, and yours takes {signature(server_loss)!s:.100}, like "
             "Flower's evaluate_fn: pass a function that returns the loss as one number, on other data than the test set"
         )
 
@@ -70,12 +77,6 @@ def check_max_validated(operator: Operator, max_validated: Any) -> None:
         raise SpecError(f"max_validated must be an integer >= {MIN_VALIDATED}, got {max_validated!r:.80}")
     if MAX_VALIDATED not in operator.accepts:
         raise SpecError(f"{operator} ignores max_validated: remove it, or use 'auto' with server_loss")
-
-
-def _advise_on_unused_loss(operator: Operator, rule: str) -> str:
-    if [stage.name for stage in operator.parts] == ["mean"]:
-        return f"remove server_loss, or use {rule!r} with f > 0"
-    return f"remove server_loss, or use {rule!r} for the whole model"
 
 
 def measure_loss(loss: Loss, argument: Any) -> float:
@@ -110,14 +111,16 @@ class LossCheck:
 
     is_wrong = False
     """Whether the loss has failed the test. `warning` then says how."""
+    _option = SERVER_LOSS
     _balance = 0
     _reversal = 1  # in steps
     _first_peak = 0.0  # of a step
     _jitter_warning = ""
     _short_losses: Mapping[float, int] | None = MappingProxyType({})  # their bits; None after a longer one
 
-    def __init__(self) -> None:
+    def __init__(self, option: str = SERVER_LOSS) -> None:
         self.warning = ""
+        self._option = option
 
     def record_digits(self, result: Any) -> None:
         """Note a result of the user's function, unless an earlier one had more digits than half precision."""
@@ -133,7 +136,7 @@ class LossCheck:
         for dtype, bits in HALF_PRECISION_BITS.items():
             if sum(count >= bits - 1 for count in counts) >= MIN_ROUNDED_LOSSES and max(counts) <= bits:
                 return (
-                    f"server_loss has only the digits of {dtype}, which hide the effect of one client: use "
+                    f"{self._option} has only the digits of {dtype}, which hide the effect of one client: use "
                     "byzflow.ValidationLoss, or evaluate the model in float32."
                 )
         return ""
@@ -173,7 +176,7 @@ class LossCheck:
             self.warning = self._jitter_warning
         elif is_last_resort and self._balance == -DECISIVE_BALANCE and not self.is_wrong:
             self.is_wrong = True
-            self.warning = _describe_wrong_loss(usual, damaged)
+            self.warning = _describe_wrong_loss(self._option, usual, damaged)
         return result
 
     def _record_rise(self, usual: float, damaged: float) -> bool:
@@ -196,8 +199,9 @@ class LossCheck:
         tolerance = max(min(MAX_JITTER * abs(first), MAX_JITTER_OF_STEP * step_effect), ROUNDING * abs(first))
         if abs(first - second) > tolerance and not self._jitter_warning:
             self._jitter_warning = (
-                f"server_loss gave {first:.6g} and {second:.6g} for the same model, so healthy updates may be dropped "
-                "by chance: evaluate the same samples each time, with a seeded split, and without shuffling or dropout."
+                f"{self._option} gave {first:.6g} and {second:.6g} for the same model, so healthy updates may be "
+                "dropped by chance: evaluate the same samples each time, with a seeded split, and without shuffling "
+                "or dropout."
             )
 
 
@@ -259,13 +263,13 @@ def _has_clearly_risen(usual: float, damaged: float) -> bool:
     return math.isnan(damaged) or damaged > usual + CLEAR_RISE * max(abs(usual), 1)
 
 
-def _describe_wrong_loss(usual: float, damaged: float) -> str:
+def _describe_wrong_loss(option: str, usual: float, damaged: float) -> str:
     cause = "It may ignore its argument, so validation protects nothing: load the weights that it receives"
     if damaged < usual - ROUNDING * abs(usual):
         cause = "It may be a score such as accuracy, which reverses the defence: use a value where lower is better"
     values = f"it is {usual:.4g} after the round's step, and {damaged:.4g} for a damaged model"
     return (
-        f"server_loss does not behave like a loss: {values}. {cause}, and train again. "
+        f"{option} does not behave like a loss: {values}. {cause}, and train again. "
         "Its exclusions are no evidence of a fault."
     )
 

@@ -135,7 +135,7 @@ class Tolerance:
             return self.f
         return compute_sample_f(connected, self.count_malicious(connected), sampled, rounds)
 
-    def describe_f(self, f: int, sampled: int, members: int, rounds: int) -> tuple[int, str]:
+    def describe_f(self, f: int, sampled: int, members: int, rounds: int, loss_option: str) -> tuple[int, str]:
         """Return the log's level and line for an f that the user has not given."""
         count = f"up to f={f} of {sampled} participants may be faulty"
         if self.tolerates_minority:
@@ -151,7 +151,7 @@ class Tolerance:
         if self.count_required(malicious) > max(members, MIN_ASKED) and not size:
             remedy = f"{self.build_operator(malicious)} needs {self.count_required(malicious)} members, so {USE_AUTO}"
         elif not self.has_validation and is_auto_alone(self.aggregator):
-            remedy += ", or pass server_loss"
+            remedy += f", or pass {loss_option}"
         return WARNING, (
             f"no f is given, and {count}. If {malicious} of the {members} members are, a sample has more than {f} "
             f"with a chance of {float(f'{100 * chance:.2g}'):g} %, which can ruin the model: {remedy}"

@@ -164,6 +164,7 @@ PICKLED_CLASSES = {
     "byzflow.memory.ByNode": "byzflow.aggregation.state.ByNode",
     "byzflow.participation.Disagreement": _REMOVED,
     "byzflow.participation.Repeats": _REMOVED,
+    "byzflow.peers.mixer._PeerRunner": "byzflow.aggregation.round_runner.RoundRunner",
     "byzflow.robustness.Bounds": "byzflow.bounds.Bounds",
     "byzflow.robustness.Theory": "byzflow.aggregation.theory.Theory",
     "byzflow.worst_case.Found": "byzflow.aggregation.kappa_search.KappaSearchResult",

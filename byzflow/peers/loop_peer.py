@@ -35,8 +35,8 @@ from byzflow.topology.graph import Topology
 from byzflow.transport.handshake import OtherTerms
 from byzflow.transport.hub import MAX_BACKOFF_S, Unreachable
 from byzflow.transport.quota import UNTRUSTED
+from byzflow.verdicts.hosts import PEER
 from byzflow.verdicts.pace import MIN_DELAY_S, StepTimes
-from byzflow.verdicts.protection import PEER
 
 log = getLogger("byzflow")
 FIRST, TRAINED, DONE, MIXED = STATE_TYPES = ("first", "trained", "done", "mixed")
@@ -175,7 +175,7 @@ class LoopPeer(LinkedNode):
         facts["absent"] = self._explain_missing(received.missing)
         facts["refused"] = self._pop_new_refusals()
         if delays := self._times.summarize(min(MIN_DELAY_S, self._timeout)):
-            facts["basis"] = {**facts.get("basis", {}), **delays, "host": PEER}
+            facts["basis"] = {**facts.get("basis", {}), **delays, "host": PEER.name}
         return facts
 
     async def finish(self, state: State) -> None:

@@ -12,12 +12,11 @@ from torch import Tensor
 
 from byzflow.aggregation.model_arrays import is_statistic
 from byzflow.aggregation.participation import count_required_participants, resolve_aggregator
-from byzflow.aggregation.round_runner import RoundRunner
-from byzflow.aggregation.server_loss import SERVER_LOSS
 from byzflow.aggregation.state_dicts import averages_statistics
 from byzflow.aggregation.tolerance import DEFAULT_FRACTION
+from byzflow.common.deprecation import keep_old_names
 from byzflow.common.numerics import is_finite
-from byzflow.errors import ArgumentError, ByzflowError, RowsError, SpecError
+from byzflow.errors import ArgumentError, RowsError, SpecError
 from byzflow.operators import Operator, takes_round_start
 from byzflow.peers.absences import Absences
 from byzflow.peers.catch_up import compute_median_buffers
@@ -28,7 +27,7 @@ from byzflow.peers.vector_aggregator import NORM_ALLOWANCES, VectorAggregator
 from byzflow.registry.auto import USE_AUTO, choose_policy, is_auto_alone, is_bare_auto, replace_auto
 from byzflow.registry.spec import parse_aggregator
 from byzflow.server import RobustServer
-from byzflow.verdicts.protection import PEER
+from byzflow.verdicts.hosts import PEER
 
 SHORTAGE_FACTS = ("updates", "votes")
 Report = dict[str, Any]
@@ -203,26 +202,14 @@ class GossipMixer(_Mixer):
         return medians._replace(parameters=parameters), report
 
 
-class _PeerRunner(RoundRunner):
-    loss_options = ()
-
-    def _log(self, level: int, line: str) -> None:
-        super()._log(level, _rename_loss(line))
-
-
 class ServerMixer(_Mixer, RobustServer):
     """Aggregates the changes since the peer's last mix."""
 
-    _runner_class = _PeerRunner
     _host = PEER
 
     def __init__(self, options: MixOptions, rule_f: int | None, f: int) -> None:
         sizes: dict[Any, float] | None = None if options.sizes is None else dict(enumerate(options.sizes))
-        try:
-            super().__init__(options.aggregator, rule_f, sizes=sizes, server_loss=options.validation_loss)
-        except (SpecError, ArgumentError) as error:
-            error.args = (_rename_loss(str(error)),)
-            raise
+        super().__init__(options.aggregator, rule_f, sizes=sizes, server_loss=options.validation_loss)
         self.operator = self._runner.operator
         self.f = f
         self._options = options
@@ -246,14 +233,8 @@ class ServerMixer(_Mixer, RobustServer):
         try:
             outcome = self.aggregate(models, start=name_arrays(received.start))
         except RowsError as error:  # no model of the first round can be used
-            return received.start, {"problem": _rename_loss(str(error))}
-        except ByzflowError as error:
-            error.args = (_rename_loss(str(error)),)
-            raise
+            return received.start, {"problem": str(error)}
         report = dict(self._last_report, trusted=None)
-        report["problem"] = _rename_loss(report["problem"])
-        if report["validation"]:
-            report["validation"] = _rename_loss(report["validation"])
         if not received.missing and not outcome.rejected:  # nobody needs to be brought back
             report["basis"] = {name: fact for name, fact in report["basis"].items() if name not in SHORTAGE_FACTS}
         mixed = module.join_arrays(outcome.value)
@@ -266,6 +247,4 @@ class ServerMixer(_Mixer, RobustServer):
         self._last_report = report  # the peer completes and logs it
 
 
-def _rename_loss(text: str) -> str:
-    """Return a server's message with the name that the option `server_loss` has at a peer."""
-    return text.replace(SERVER_LOSS, "validation_loss")
+keep_old_names(__name__)

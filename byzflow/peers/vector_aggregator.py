@@ -121,7 +121,6 @@ class VectorAggregator(RoundRunner):
     another floating dtype, or on another device, is converted. `server_loss` takes a step, (d,).
     """
 
-    loss_options = ()
     _always_shares_state = True  # with previews and checkpoints
     last_weights: Mapping[NodeId, float] = {}
     bridges: Collection[NodeId] = ()

@@ -11,8 +11,9 @@ from itertools import pairwise
 from statistics import median, median_low
 
 from byzflow.common.name_lists import join_names
+from byzflow.verdicts.hosts import PEER
 from byzflow.verdicts.participants import format_rounds
-from byzflow.verdicts.protection import PEER, Basis
+from byzflow.verdicts.protection import Basis
 from byzflow.verdicts.rounds import MAX_NAMES, Round, name_node
 
 RECENT_ROUNDS = 20
@@ -170,7 +171,7 @@ def describe_stragglers(rounds: Sequence[Round]) -> dict[str, str]:
         flower_remedy = GRACE_REMEDY if delays.keys().isdisjoint([*late, *hung]) else LOSSY_GRACE
         if basis.get("has_grace"):
             flower_remedy = GRACE_LIMIT
-        remedy = PEER_REMEDY if basis.get("host") == PEER else flower_remedy
+        remedy = PEER_REMEDY if basis.get("host") == PEER.name else flower_remedy
         texts["delays"] = f"Waiting for {nodes} took {lost}. {remedy}"
     sites = []
     for node, times in basis.get("slow", {}).items():

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 from typing import TypedDict
 
+from byzflow.verdicts.hosts import HOSTS_BY_NAME
+
 # A healthy fine-tuning may raise the validation loss a little above its first value.
 MAX_LOSS_RATIO = 2.0
 WRONG = "wrong"
 UNSUITABLE = "unsuitable"
-PEER = "GossipPeer"
-CALLS = {
-    "Robust": 'Robust(strategy, "auto", f={})',
-    "RobustServer": 'RobustServer("auto", f={})',
-    PEER: "f={} at all peers",
-}
 
 
 class Basis(TypedDict, total=False):
@@ -23,7 +19,7 @@ class Basis(TypedDict, total=False):
     is_raised: bool
     """Whether gross faults have raised this round's f."""
     host: str
-    """The class that tolerates a fifth without a given f, as a key of CALLS."""
+    """The class that tolerates a fifth without a given f, as the name of a `Host`."""
     first_loss: float
     loss: float
     next_loss: float
@@ -73,8 +69,8 @@ def describe_excess(basis: Basis, suspects: int, participants: int) -> str:
     if 2 * suspects >= participants:
         return f"{text} No f covers half of a round, so train again without those that prove faulty."
     setting = f'"auto" and f={suspects}'
-    if basis.get("host") in CALLS:
-        setting = CALLS[basis["host"]].format(suspects)
+    if basis.get("host") in HOSTS_BY_NAME:
+        setting = HOSTS_BY_NAME[basis["host"]].call_with_f.format(suspects)
     elif 2 * (suspects + 1) < participants:
         setting += " or more"
     return f"{text} If they are faulty, train again with {setting}."

@@ -13,6 +13,7 @@ from byzflow.verdicts import costs, protection
 from byzflow.verdicts.evaluations import describe_metric_gaps
 from byzflow.verdicts.evidence import is_credible, read_old_source
 from byzflow.verdicts.findings import UNDECIDED, join_texts, judge_participants
+from byzflow.verdicts.hosts import PEER
 from byzflow.verdicts.pace import describe_stragglers
 from byzflow.verdicts.participants import (
     FILTER,
@@ -332,7 +333,7 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
 
 def _may_train_own_models(verdict: Verdict, last: Round) -> bool:
     """Return whether several sites stood out weakly, as they do if each keeps training its own model."""
-    is_loaded_by_byzflow = last.basis.get("host") == protection.PEER or last.server == NODE
+    is_loaded_by_byzflow = last.basis.get("host") == PEER.name or last.server == NODE
     if verdict.suspects or "simulated" in verdict.training or is_loaded_by_byzflow:
         return False
     names = {finding.participant for finding in verdict.findings if finding.kind in UNDECIDED}

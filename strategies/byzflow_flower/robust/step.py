@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
-from logging import DEBUG, INFO, WARNING
+from logging import WARNING
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -29,6 +29,7 @@ from byzflow.engine.result import Aggregation
 from byzflow.engine.screening import ScreenedMixing
 from byzflow.errors import FederationError
 from byzflow.registry.auto import skip_filters
+from byzflow.verdicts.hosts import FLOWER
 from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_flower.arrays.buffers import CLIPPED_MEAN, add_changes, compute_median_buffers
 from byzflow_flower.arrays.npy import BadArray
@@ -82,9 +83,7 @@ class RoundAggregator(RoundRunner):
     needs_audit: bool = True
     server_loss: Loss | None = None
     reader: ReplyReader = field(default_factory=lambda: ReplyReader(None))
-    host = "Robust"
-    _logger_name = "flwr"  # Flower's own
-    _log_levels = INFO, DEBUG
+    host = FLOWER
     _usual_arrays = frozenset[str]()  # most replies of some round had them
 
     @property
@@ -104,7 +103,7 @@ class RoundAggregator(RoundRunner):
         super().__init__(byzflow.Operator())  # each round brings its own aggregator
         self.evidence = {}
         if self.validators is not None:  # they need no pool
-            self.loss_options = (MAX_VALIDATED,)
+            self.host = replace(FLOWER, faster_validation=(MAX_VALIDATED,))
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.reader = ReplyReader(None)  # earlier releases had no reader, and no state here
