@@ -18,31 +18,36 @@ from numpy.typing import NDArray
 from byzflow.aggregation.declared_sizes import check_sizes
 from byzflow.aggregation.monitor import resemble_models
 from byzflow.aggregation.participation import MIN_ASKED, LogBackoff, resolve_aggregator
-from byzflow.aggregation.round_runner import RoundRunner, node_sort_key
+from byzflow.aggregation.round_runner import node_sort_key
 from byzflow.aggregation.sent_updates import SentUpdates, describe_form, make_zero_update, make_zeros_of_form
 from byzflow.aggregation.server_round import RoundResult, run_round
+from byzflow.aggregation.session import ServerSession
 from byzflow.aggregation.state import as_checkpoint_error, decode_state, encode_state
 from byzflow.aggregation.tolerance import DEFAULT_NUM_ROUNDS, Tolerance
 from byzflow.aggregation.validation_loss import ValidationLoss
 from byzflow.common import formats
-from byzflow.common.json_text import json_text
 from byzflow.common.name_lists import join_names
-from byzflow.common.output_files import append_bytes, prepare_rounds_file
-from byzflow.errors import ArgumentError, CheckpointError, RowsError, SpecError, sanitize_line
+from byzflow.common.output_files import prepare_rounds_file
+from byzflow.errors import ArgumentError, CheckpointError, RowsError, SpecError
 from byzflow.operators import Operator
 from byzflow.registry.auto import USE_AUTO, describe_choice, replace_auto
 from byzflow.registry.policies import RULE_KEY, read_policy
 from byzflow.registry.spec import format_stored_spec, parse
-from byzflow.verdicts.hosts import SERVER
-from byzflow.verdicts.rounds import MAX_NAMES, RoundLog, convert_report
+from byzflow.verdicts.hosts import SERVER, Host
+from byzflow.verdicts.round_log import RoundLog, append_round
+from byzflow.verdicts.rounds import MAX_NAMES, Round, convert_report
 from byzflow.verdicts.tables import shorten_line
-from byzflow.verdicts.verdict import Verdict, judge_rounds
+from byzflow.verdicts.verdict import Verdict
 
 if TYPE_CHECKING:
     from byzflow.actors.pool import ActorPool
 
 log = getLogger("byzflow")
 Sender = int | str
+# No subclass has these keys as attributes.
+SESSION = "byzflow.session"
+PACKED = "byzflow.parts"
+JOURNAL_PARTS = {"journal": "journal", "repeats": "repeats"}
 MODEL_CHECK_ROUNDS = 30  # a model that starts at zero needs some rounds to outgrow its steps
 WHOLE_MODELS = (
     "the updates look like whole models, in which an attack hardly stands out: call aggregate(models, start=model), "
@@ -69,6 +74,64 @@ class ServerOutcome:
     excluded: Mapping[Sender, str] = field(default_factory=dict)
     rejected: Mapping[Sender, str] = field(default_factory=dict)
     suspects: Mapping[Sender, str] = field(default_factory=dict)
+
+
+class _Session(ServerSession):
+    """The session of a `RobustServer`, with its journal."""
+
+    def __init__(
+        self,
+        rule: Tolerance,
+        host: Host,
+        server_loss: Any = None,
+        max_validated: int | None = None,
+        trusted: Collection[Sender] = (),
+    ) -> None:
+        super().__init__(rule, host)
+        self.server_loss = server_loss
+        self.max_validated = max_validated
+        self.trusted = trusted
+        self.journal = RoundLog()
+        self.repeats = LogBackoff()
+
+    def check_operator(self, sizes: Mapping[Sender, float] | None, has_pool: bool) -> None:
+        if self.operator.needs_server_update:
+            raise SpecError(f"{self.operator} needs an update of the server, which {self.host.name} lacks: use 'auto'")
+        self.check_options(has_pool)
+        if sizes is not None:
+            check_sizes(sizes, self.operator, self.f)
+
+    def pack(self) -> dict[str, Any]:
+        from byzflow.aggregation import pickles
+
+        rounds = list(map(pickles.pack_fields, self.journal.rounds))
+        return pickles.pack_session(self, JOURNAL_PARTS, omitted=["rounds"]) | {"rounds": rounds}
+
+    @classmethod
+    def unpack(cls, packed: dict[str, Any], host: Host) -> _Session:
+        from byzflow.aggregation import pickles
+
+        session = cls(pickles.unpack_rule(Tolerance, packed), host)
+        pickles.restore_session(session, JOURNAL_PARTS, packed)
+        session.journal.rounds = [pickles.unpack_fields(Round, round) for round in packed["rounds"]]
+        return session
+
+
+def _convert_old_pickle(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Take the parts out of a server that version 0.13 or an earlier one has pickled, and return them packed."""
+    session = object.__new__(_Session)
+    vars(session).update(vars(attributes.pop("_runner")))
+    session.journal = attributes.pop("_rounds")
+    session.repeats = attributes.pop("_repeats")
+    session.server_loss = attributes.pop("_server_loss")
+    session.rule = attributes.pop("_rule", None)
+    if session.rule is None:  # up to version 0.10; 0.9 stored only the rule of its policy
+        policy = attributes.pop("_policy", None) or read_policy({RULE_KEY: attributes.get("_auto_rule", "")})
+        has_loss = session.server_loss is not None
+        session.rule = Tolerance(attributes["_spec"], attributes["_given_f"], policy=policy, has_validation=has_loss)
+        session.pool = attributes.pop("_round_pool", None)
+        session.tolerates_minority = session.rule.tolerates_minority
+    return session.pack()
 
 
 class RobustServer:
@@ -106,7 +169,6 @@ class RobustServer:
     _host = SERVER
     _last_report: Mapping[str, Any] = {}
     _centres: tuple[NDArray[Any], ...] | None = ()  # of the last rounds' samples; None after the check for models
-    _max_validated: int | None = None
     _members = frozenset[Sender]()  # all senders so far, if a fifth of them is tolerated
     _has_written_report = False
     _form = ""  # of the last result before a resume, as JSON
@@ -128,35 +190,42 @@ class RobustServer:
             raise ArgumentError(f'sizes must map senders to numbers, such as {{"Leeds": 600}}, got {sizes!r:.80}')
         if isinstance(f, str):
             resolve_aggregator(aggregator, f)  # it raises
-        self._server_loss = server_loss
-        self._max_validated = max_validated
         self._sizes = None if sizes is None else dict(sizes)
-        self._trusted = frozenset(_sort_senders("trusted_nodes", trusted_nodes))
         self._buffer_names = buffer_names
-        self._rule = Tolerance(aggregator, f, has_validation=server_loss is not None)
-        self._runner = self._make_runner(self._rule, self._rule.first_f, has_pool=pool is not None)
+        trusted = frozenset(_sort_senders("trusted_nodes", trusted_nodes))
+        rule = Tolerance(aggregator, f, has_validation=server_loss is not None)
+        session = _Session(rule, self._host, server_loss, max_validated, trusted)
+        session.check_operator(self._sizes, has_pool=pool is not None)
         if pool is not None:
             from byzflow.actors.loss_pool import make_pool
 
-            self._runner.pool = make_pool(pool, self._runner.operator, server_loss)
+            session.pool = make_pool(pool, session.operator, server_loss)
+        vars(self)[SESSION] = session
         self._file = None if audit_file is None else prepare_rounds_file(audit_file)
         self._structure = ""  # of an update, once more than f senders have agreed on it
         self._last_value: Any = None
-        self._rounds = RoundLog()
-        self._repeats = LogBackoff()
-        if self._rule.policy.rule:
-            log.info("%s", describe_choice(self._describe_operator(), self._rule.policy))
+        if rule.policy.rule:
+            log.info("%s", describe_choice(self._describe_operator(), rule.policy))
+
+    def __getstate__(self) -> dict[str, Any]:
+        parts = self._runner.pack()
+        return {name: value for name, value in vars(self).items() if name != SESSION} | {PACKED: parts}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, _has_written_report=False)  # the file may have grown since
-        self._runner.host = self._host
-        if "_rule" not in state:  # up to version 0.10; 0.9 stored only the rule of its policy
-            policy = state.get("_policy") or read_policy({RULE_KEY: state.get("_auto_rule", "")})
-            self._runner.server_loss = self._server_loss
-            self._runner.pool = vars(self).pop("_round_pool", None)
-            has_validation = self._server_loss is not None
-            self._rule = Tolerance(state["_spec"], state["_given_f"], policy=policy, has_validation=has_validation)
-            self._runner.tolerates_minority = self._rule.tolerates_minority
+
+    @property
+    def _runner(self) -> _Session:
+        """The session. That of a pickle is built when it is first needed, since a subclass may load it by itself."""
+        attributes = vars(self)
+        if "_runner" in attributes:
+            attributes[PACKED] = _convert_old_pickle(attributes)
+        if PACKED in attributes:
+            attributes[SESSION] = _Session.unpack(attributes.pop(PACKED), self._host)
+        if SESSION not in attributes:
+            raise AttributeError("RobustServer.__init__ has not been called")
+        session: _Session = attributes[SESSION]
+        return session
 
     def __repr__(self) -> str:
         return f"RobustServer({self._describe_operator()!r})"
@@ -183,7 +252,7 @@ class RobustServer:
         senders = _sort_senders("updates", updates)
         self._begin_round(senders)
         sent = SentUpdates({node: updates[node] for node in senders}, self._structure, runner, start, self._sizes)
-        sent.separate_buffers(self._buffer_names, bool(runner.f) and self._rule.policy.statistics != "median")
+        sent.separate_buffers(self._buffer_names, bool(runner.f) and runner.rule.policy.statistics != "median")
         result = run_round(runner, sent)
         for row, fault in result.rejected.items():
             sent.reject(sent.senders[row], fault)
@@ -217,7 +286,7 @@ class RobustServer:
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of all that the next round needs, as texts and tensors that `torch.save` can store."""
-        state = {"aggregator": format_stored_spec(self._runner.operator), **self._rule.policy.make_state()}
+        state = {"aggregator": format_stored_spec(self._runner.operator), **self._runner.rule.policy.make_state()}
         state["form"] = self._form if self._last_value is None else json.dumps(describe_form(self._last_value))
         if self._members:
             state["members"] = json.dumps(sorted(self._members, key=node_sort_key))
@@ -235,13 +304,14 @@ class RobustServer:
             formats.check_version("the state for RobustServer", state["format"], formats.CHECKPOINT)
             saved = decode_state(state["tree"], {name: array.cpu().clone() for name, array in state["tensors"].items()})
             stored = read_policy(saved)
-            rule = replace(self._rule, policy=stored)
+            earlier = self._runner
+            rule = replace(earlier.rule, policy=stored)
             members = json.loads(saved.get("members", "[]")) if rule.tolerates_fifth else []
-            f = rule.first_f
+            runner = _Session(rule, self._host, earlier.server_loss, earlier.max_validated, earlier.trusted)
+            runner.pool = earlier.pool
             if members or rule.tolerates_minority:  # until the next round chooses its own
-                f = max(parse(saved["aggregator"]).declared, 1)
-            runner = self._make_runner(rule, f, has_pool=self._runner.pool is not None)
-            runner.pool = self._runner.pool
+                runner.set_f(max(parse(saved["aggregator"]).declared, 1))
+            runner.check_operator(self._sizes, has_pool=runner.pool is not None)
             is_same_auto = rule.policy.rule and stored.rule
             if not is_same_auto and saved["aggregator"] != format_stored_spec(runner.operator):
                 problem = f"the state belongs to {saved['aggregator']}, and this server has {runner.operator}"
@@ -249,38 +319,19 @@ class RobustServer:
             runner.state = dict(saved["memory"])
             runner.round_index = int(saved["rounds"])
             self._structure = str(saved["structure"])
-        is_other_rule = rule.policy.rule != self._rule.policy.rule
-        self._rule = rule
-        self._runner = runner
+        vars(self)[SESSION] = runner
         self._members = frozenset(members)
         self._form = str(saved.get("form", ""))  # up to version 0.10, there was none
         self._last_value = None
-        self._rounds = RoundLog()
-        if is_other_rule:
+        if rule.policy.rule != earlier.rule.policy.rule:
             log.info("%s", describe_choice(self._describe_operator(), rule.policy))
 
     def __verdict__(self) -> Verdict | None:
-        return judge_rounds(self._rounds.rounds) if self._rounds.rounds else None
+        return self._runner.journal.judge()
 
     def _describe_operator(self) -> str:
-        if self._rule.chooses_f:
-            return str(replace_auto(self._rule.aggregator, self._rule.policy, 1))
-        return str(self._runner.operator)
-
-    def _make_runner(self, rule: Tolerance, f: int | None, has_pool: bool) -> RoundRunner:
-        runner = RoundRunner(Operator())
-        runner.set_f(rule, f)
-        runner.host = self._host
-        runner.trusted = self._trusted
-        runner.server_loss = self._server_loss
-        runner.max_validated = self._max_validated
-        if runner.operator.needs_server_update:
-            problem = f"{runner.operator} needs an update of the server, which {self._host.name} lacks"
-            raise SpecError(f"{problem}: use 'auto'")
-        runner.check_options(runner.operator, has_pool)
-        if self._sizes is not None:
-            check_sizes(self._sizes, runner.operator, runner.f)
-        return runner
+        rule = self._runner.rule
+        return str(replace_auto(rule.aggregator, rule.policy, 1) if rule.chooses_f else self._runner.operator)
 
     def _check_loss_of_updates(self) -> None:
         """Raise ArgumentError for a loss that cannot know the model to which an update is added."""
@@ -293,21 +344,18 @@ class RobustServer:
     def _begin_round(self, senders: Sequence[Sender]) -> None:
         """Count the members, and choose the round's f."""
         runner = self._runner
+        rule = runner.rule
         asked = len(senders)
-        if self._rule.chooses_f and asked < MIN_ASKED and not runner.round_index:
+        if rule.chooses_f and asked < MIN_ASKED and not runner.round_index:
             raise RowsError(f"a minority needs at least {MIN_ASKED} senders, got {asked}: add senders")
-        if self._rule.tolerates_fifth and not runner.round_index and asked < (required := self._rule.count_required(1)):
+        if rule.tolerates_fifth and not runner.round_index and asked < (required := rule.count_required(1)):
             raise RowsError(f"{runner.operator} needs {required} senders, got {asked}: add senders, or {USE_AUTO}")
-        if self._rule.tolerates_fifth and not self._members.issuperset(senders):
+        if rule.tolerates_fifth and not self._members.issuperset(senders):
             self._members = self._members.union(senders)
         known = len(runner.effects) + sum(node not in runner.effects for node in senders)
         members = max(known, len(self._members), len(self._sizes or ()))
-        f = self._rule.choose_f(asked, members, DEFAULT_NUM_ROUNDS)
-        if self._rule.tolerates_fifth:  # fewer senders may be dropouts that the loop has omitted
-            f = max(f or 0, runner.f)
-        if self._rule.chooses_f and f != runner.f:
-            runner.set_f(self._rule, f)
-        runner.log_tolerance(self._rule, asked, members, DEFAULT_NUM_ROUNDS, f"round {runner.round_index + 1}")
+        runner.begin_round(asked, members, DEFAULT_NUM_ROUNDS, min_f=runner.f)  # a loop may omit its dropouts
+        runner.log_tolerance(asked, members, DEFAULT_NUM_ROUNDS, f"round {runner.round_index + 1}")
         runner.record_sampling(asked, members)
 
     def _restore_value(self, sent: SentUpdates, result: RoundResult, problem: str) -> Any:
@@ -333,7 +381,7 @@ class RobustServer:
         if resemble_models(sample, self._centres):
             log.warning("round %d: %s", self._runner.round_index + 1, WHOLE_MODELS)
             self._centres = None
-        elif len(self._rounds.rounds) >= MODEL_CHECK_ROUNDS:
+        elif len(self._runner.journal.rounds) >= MODEL_CHECK_ROUNDS:
             self._centres = None
 
     def _record_round(self, report: Mapping[str, Any]) -> None:
@@ -341,26 +389,20 @@ class RobustServer:
         before = self._last_report if self._has_written_report else {}
         self._last_report = report
         round = convert_report(report)
-        rejected_before = self._rounds.rounds[-1].rejected if self._rounds.rounds else {}
+        journal = self._runner.journal
+        rejected_before = journal.rounds[-1].rejected if journal.rounds else {}
         lines = [f"{name} rejected: {why}" for name, why in round.rejected.items() if name not in rejected_before]
-        if round.problem and self._repeats.should_log("problem"):
+        if round.problem and self._runner.repeats.should_log("problem"):
             lines.append(f"the result is zero, because {round.problem}")
-        if not self._rounds.rounds:
-            unknown = {*self._trusted, *(self._sizes or ())}.difference(report["connected"])
+        if not journal.rounds:
+            unknown = {*self._runner.trusted, *(self._sizes or ())}.difference(report["connected"])
             if unknown:
                 names = join_names(map(repr, sorted(unknown, key=node_sort_key)), MAX_NAMES)
                 lines.append(f"trusted_nodes or sizes name {names}, which sent nothing: check the spelling")
-        for line in [*(f"round {round.number}: {line}" for line in lines), *self._rounds.add_round(round)]:
-            log.warning("%s", sanitize_line(line))
-        if self._file is None:
-            return
-        self._has_written_report = False
-        try:
-            with self._file.open("ab", buffering=0) as file:
-                append_bytes(file, f"{json_text(shorten_line(before, report, report['connected']))}\n".encode())
-            self._has_written_report = True
-        except OSError as error:  # a full disk must not end the training
-            log.warning("the audit of round %d is not written: %s", round.number, error)
+        journal.log_round(round, lines)
+        if self._file is not None:
+            self._has_written_report = False  # also after an interrupt
+            self._has_written_report = append_round(self._file, shorten_line(before, report, report["connected"]))
 
 
 def _sort_senders(argument: str, senders: Any) -> list[Sender]:

@@ -22,7 +22,7 @@ from byzflow.benchmark.tables import format_table
 from byzflow.registry.policies import list_policies
 from byzflow_flower import Robust
 from byzflow_flower.cli.runs import silence_flower_log
-from byzflow_flower.robust.run import set_rule
+from byzflow_flower.robust.strategy import get_run
 
 PLAIN = "Flower's strategy"
 VARIANTS: dict[str, dict[str, Any]] = {
@@ -49,7 +49,7 @@ def train_variant(federation: Federation, variant: str) -> tuple[float, float]:
             policy = options.pop("policy", None)
             strategy = Robust(strategy, **options)
             if policy is not None:  # as in a resumed run
-                set_rule(strategy, replace(strategy.rule, policy=policy))
+                get_run(strategy).aggregator.set_rule(replace(strategy.rule, policy=policy))
         return federation.train_model(strategy)
 
 

@@ -24,7 +24,7 @@ from byzflow.benchmark.tables import format_table
 from byzflow.registry.policies import list_policies
 from byzflow_flower import Robust
 from byzflow_flower.cli.runs import silence_flower_log
-from byzflow_flower.robust.run import set_rule
+from byzflow_flower.robust.strategy import get_run
 
 SAMPLES = (3, 10), (5, 10), (4, 20), (10, 20), (7, 30), (5, 20)
 FIFTH_SAMPLES = (5, 10), (7, 10), (5, 20), (10, 20), (15, 20), (7, 30), (15, 30), (10, 40)
@@ -100,7 +100,7 @@ def train_case(settings: Settings, case: str, column: str) -> tuple[float, int]:
             return federation.train_model(federation.make_strategy())[1], 0
         strategy = Robust(federation.make_strategy(), server_loss=federation.compute_validation_loss)
         if column == EARLIER:
-            set_rule(strategy, replace(strategy.rule, policy=list_policies(EARLIER)["minority"]))
+            get_run(strategy).aggregator.set_rule(replace(strategy.rule, policy=list_policies(EARLIER)["minority"]))
         _, accuracy = federation.train_model(strategy)
     honest = {f"node {FIRST_ID + site}" for site in range(federation.attackers, settings.sites)}
     return accuracy, len(honest.intersection(byzflow.make_verdict(strategy).suspects))

@@ -25,11 +25,8 @@ from byzflow.aggregation.server_loss import (
     SERVER_LOSS,
     Loss,
     LossCheck,
-    check_max_validated,
-    check_server_loss,
 )
 from byzflow.aggregation.state import ByNode, State, copy_tables, state_to_extras, update_state, update_table
-from byzflow.aggregation.tolerance import Tolerance
 from byzflow.engine.declared_state import Exclusion, get_sender_state
 from byzflow.engine.extras import get_declared_extras
 from byzflow.engine.result import Aggregation
@@ -77,7 +74,6 @@ class RoundRunner:
     raised_f = 0
     """The f of the latest round, if the aggregator has raised it. `f` stays the one from which each round starts."""
     _logged_subjects: Mapping[str, tuple[Any, ...]] = {}  # by kind of line
-    _logged_tolerance = (-1, INFO)  # f, and the level of its line
     _always_shares_state = False
     neutral: Neutral = "zero"
     _own_state: State | None = None
@@ -124,14 +120,14 @@ class RoundRunner:
         self._own_state = None
         return self.state
 
-    def set_f(self, rule: Tolerance, f: int | None) -> None:
-        self.operator = rule.build_operator(f)
-        self.f = self.operator.declared or f or 0
-        self.tolerates_minority = rule.tolerates_minority
-
     @property
     def round_f(self) -> int:
         return self.raised_f or self.f
+
+    @round_f.setter
+    def round_f(self, f: int) -> None:
+        self.f = f
+        self.raised_f = 0
 
     def adopt_raised_f(self, step: Aggregation) -> None:
         """Let the rest of the round use the f that the aggregator has chosen, and log the first such round."""
@@ -139,20 +135,6 @@ class RoundRunner:
         if self.raised_f:
             line = f"more than f={self.f} updates are far from the others, so each such round tolerates any minority"
             self.log_once("raised f", WARNING, f"{line}, here f={self.raised_f}")
-
-    def check_options(self, operator: Operator, has_pool: bool, excluded: Collection[Any] = ()) -> None:
-        """Raise SpecError if the aggregator needs an option that is missing, or would ignore one."""
-        check_server_loss(operator, self.server_loss, has_pool=has_pool, option=self.host.loss_option)
-        check_max_validated(operator, self.max_validated)
-        check_trusted(operator, self.trusted, excluded)
-
-    def log_tolerance(self, rule: Tolerance, asked: int, members: int, rounds: int, prefix: str) -> None:
-        """Log an f that the user has not given, when it changes or when the members outgrow the samples."""
-        if rule.chooses_f and self._logged_tolerance != (self.f, WARNING):
-            level, line = rule.describe_f(self.f, asked, members, rounds, self.host.loss_option)
-            if (self.f, level) != self._logged_tolerance:
-                self._logged_tolerance = self.f, level
-                getLogger(self.host.logger).log(level, "%s: %s", prefix, line)
 
     def aggregate_rows(self, rows: Any, missing: int, **options: Any) -> Aggregation:
         """Call `aggregate_round`, on the pool if that has no losses to compute."""

@@ -6,7 +6,7 @@ import math
 from bisect import bisect_right
 from dataclasses import dataclass
 from logging import INFO, WARNING
-from typing import Any, Literal
+from typing import Literal
 
 from byzflow.aggregation.participation import (
     DEFAULT,
@@ -22,7 +22,7 @@ from byzflow.errors import SpecError
 from byzflow.operators import Operator
 from byzflow.registry.auto import USE_AUTO, can_omit_f, choose_policy, is_auto_alone, replace_auto
 from byzflow.registry.plugins import installed
-from byzflow.registry.policies import NAMED, RULE_KEY, Policy, read_policy
+from byzflow.registry.policies import NAMED, Policy
 from byzflow.registry.spec import parse
 
 DEFAULT_FRACTION = 0.2
@@ -69,11 +69,6 @@ class Tolerance:
         policy = choose_policy(self.aggregator, "server", self.policy, has_validation=self.has_validation, has_f=has_f)
         object.__setattr__(self, "policy", policy)
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-        if RULE_KEY in state:  # up to version 0.9
-            vars(self)["policy"] = read_policy({RULE_KEY: vars(self).pop(RULE_KEY)})
-
     def __str__(self) -> str:
         if self.chooses_f:
             share = "any minority" if self.tolerates_minority else "a fifth of the clients"
@@ -112,6 +107,11 @@ class Tolerance:
             return operator
         layerwise = installed().find("layerwise").operator
         return operator if isinstance(operator, layerwise) else layerwise(rule=operator)  # type: ignore[call-arg]
+
+    def choose_operator(self, f: int | None) -> tuple[Operator, int]:
+        """Return the aggregator for a result of `choose_f`, and how many faulty clients it tolerates."""
+        operator = self.build_operator(f)
+        return operator, operator.declared or f or 0
 
     def count_required(self, f: int) -> int:
         """Return the smallest round in which the aggregator tolerates f."""

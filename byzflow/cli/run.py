@@ -121,7 +121,8 @@ async def _train_and_show(
     from byzflow.federation.round_report import RoundFile
     from byzflow.federation.setup import is_default_weaker
     from byzflow.registry.auto import describe_choice
-    from byzflow.verdicts.rounds import RoundLog, convert_report
+    from byzflow.verdicts.round_log import RoundLog
+    from byzflow.verdicts.rounds import convert_report
 
     title = f"{config.federation.topology or config.federation.schema or 'star'}, {federation.aggregator}"
     live = None if as_json or as_lines else Live(console=console, auto_refresh=False)

@@ -167,6 +167,7 @@ PICKLED_CLASSES = {
     "byzflow.peers.mixer._PeerRunner": "byzflow.aggregation.round_runner.RoundRunner",
     "byzflow.robustness.Bounds": "byzflow.bounds.Bounds",
     "byzflow.robustness.Theory": "byzflow.aggregation.theory.Theory",
+    "byzflow.verdicts.rounds.RoundLog": "byzflow.verdicts.round_log.RoundLog",
     "byzflow.worst_case.Found": "byzflow.aggregation.kappa_search.KappaSearchResult",
     "byzflow_flower.attacked_grid.AttackedGrid": "byzflow_flower.grids.attacked.AttackedGrid",
     "byzflow_flower.audit_trail.AuditTrail": _REMOVED,

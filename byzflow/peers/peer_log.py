@@ -8,20 +8,18 @@ from datetime import UTC, datetime
 from logging import getLogger
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 import numpy as np
 
 from byzflow.aggregation.monitor_sample import sample_updates
-from byzflow.common.json_text import json_text
 from byzflow.common.name_lists import join_names
-from byzflow.common.output_files import append_bytes
 from byzflow.peers.mixer import Received, Report
 from byzflow.peers.network.messages import NodeId
 from byzflow.verdicts.costs import MIN_LARGE_RATIO
-from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, RoundLog, convert_report, name_node
+from byzflow.verdicts.round_log import RoundLog, append_round
+from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, convert_report, name_node
 from byzflow.verdicts.tables import WHOLE_LINE
-from byzflow.verdicts.verdict import Verdict, judge_rounds
+from byzflow.verdicts.verdict import Verdict
 
 log = getLogger("byzflow")
 MAX_UNMIXED_WEIGHT = 0.1
@@ -63,10 +61,9 @@ class PeerLog:
             self._warn_of_large_peers(received)
         if self._checks_mixing:
             self._check_mixing(received, report)
-        for line in self._rounds.add_round(convert_report(report)):
-            log.warning("%s", line)
+        self._rounds.log_round(convert_report(report))
         if self._file is not None:
-            _append_report(self._file, report)
+            append_round(self._file, {"format": WHOLE_LINE, **report})
 
     def check_partition(self, received: Received, quorum: int) -> None:
         """A peer goes on with `quorum` others, so more missing ones than that can do the same."""
@@ -100,9 +97,9 @@ class PeerLog:
         self.needs_attention = True
 
     def judge(self) -> Verdict | None:
-        if not self._rounds.rounds:
+        verdict = self._rounds.judge()
+        if verdict is None:
             return None
-        verdict = judge_rounds(self._rounds.rounds)
         return replace(verdict, training={**self._states, **verdict.training})
 
     def _check_mixing(self, received: Received, report: Report) -> None:
@@ -138,11 +135,3 @@ class PeerLog:
                     "examples of each peer, or mix equally often, after an equal number of steps at all peers: in "
                     "Lightning, with the same every_n_steps and max_steps, and no max_epochs"
                 )
-
-
-def _append_report(path: Path, report: Mapping[str, Any]) -> None:
-    try:
-        with path.open("ab", buffering=0) as file:
-            append_bytes(file, f"{json_text({'format': WHOLE_LINE, **report})}\n".encode())
-    except OSError as error:  # a full disk must not end the training
-        log.warning("the audit of round %d is not written: %s", report["round"] + 1, error)

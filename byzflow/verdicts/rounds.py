@@ -6,15 +6,13 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
 from itertools import combinations
 from typing import Any
 
+from byzflow.common.deprecation import keep_old_names
 from byzflow.common.old_pickles import make_setstate
-from byzflow.errors import sanitize_line
-from byzflow.verdicts import costs
 from byzflow.verdicts.evidence import FILTERED, Source
-from byzflow.verdicts.protection import WRONG, Basis, list_new_failures
+from byzflow.verdicts.protection import WRONG, Basis
 from byzflow.verdicts.tables import share_tables
 
 # Below this part of their share, half of the honest sites were served 5 points worse.
@@ -350,43 +348,4 @@ def find_ignored(rounds: Sequence[Round]) -> list[str]:
     return [name for name, (_, count) in shares.items() if count >= MIN_WINDOW_ROUNDS]
 
 
-class RoundLog:
-    """The rounds of a run so far, and the lines by which it names participants while it goes on."""
-
-    def __init__(self, rounds: Sequence[Round] = ()) -> None:
-        self.rounds = list(rounds)
-        self._named: set[str] = set()
-        self._next_check = MIN_WINDOW_ROUNDS
-
-    @cached_property
-    def _failures(self) -> set[str]:
-        return set()
-
-    def add_round(self, round: Round) -> list[str]:
-        """Return a line for each change of the suspects, and once for another participant with a weight near 0.
-
-        The round is appended to `rounds`. Weights are checked only now and then, at growing intervals.
-        """
-        lines = describe_changes(self.rounds[-1].suspects if self.rounds else None, round.suspects)
-        lines += list_new_failures(round.basis, round.count_present_suspects(), len(round.participants), self._failures)
-        shortage = f"shortage {round.lacks_majority} {round.is_idle}"
-        if "votes" in round.basis and shortage not in self._failures:
-            self._failures.add(shortage)
-            lines.append(f"{costs.describe_shortage(round)} {costs.advise_on_shortage([round])}")
-        self.rounds.append(share_round(self.rounds, round))
-        self._named.update(round.suspects or ())
-        if len(self.rounds) >= self._next_check:
-            self._next_check += max(MIN_WINDOW_ROUNDS, self._next_check // 2)  # so the time stays linear in the rounds
-            ignored = [name for name in find_ignored(self.rounds) if name not in self._named]
-            self._named.update(ignored)
-            lines += [f"the model hardly learns from {name}: its weight is near 0" for name in ignored]
-            lines += costs.list_new_costs(self.rounds, self._failures)
-        return [sanitize_line(f"round {round.number}: {line}") for line in lines]
-
-
-def describe_changes(before: Mapping[str, str] | None, after: Mapping[str, str] | None) -> list[str]:
-    """Return a line for each participant that has become suspect, and for each that no longer is."""
-    before = before or {}
-    after = after or {}
-    lines = [f"{name} is suspect: {evidence}" for name, evidence in after.items() if name not in before]
-    return lines + [f"{name} is no longer suspect" for name in before if name not in after]
+keep_old_names(__name__)

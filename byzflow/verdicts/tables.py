@@ -32,6 +32,16 @@ class SharedTable(Mapping[Any, Any]):
             newest = {**parts.pop(0), **newest}
         self._parts: Sequence[Mapping[Any, Any]] = [newest, *parts] if newest else parts
 
+    @classmethod
+    def from_parts(cls, parts: Sequence[Mapping[Any, Any]], size: int) -> SharedTable:
+        table = cls({}, {})
+        table._parts = parts
+        table._size = size
+        return table
+
+    def get_parts(self) -> tuple[Sequence[Mapping[Any, Any]], int]:
+        return self._parts, self._size
+
     def __getitem__(self, node: Any) -> Any:
         value = next((part[node] for part in self._parts if node in part), None)
         if value is None:

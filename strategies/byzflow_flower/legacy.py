@@ -143,8 +143,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
-        self._inner.guard = get_run(self.robust).wrapped.guard  # earlier releases had none
-        get_run(self.robust).trail.client_ids = self.clients
+        get_run(self.robust).trail.client_ids = self.clients  # earlier releases had none
 
     @property
     def audit(self) -> list[RoundAudit]:
@@ -314,6 +313,9 @@ class _LegacyAdapter(Strategy):
         self.proxies: dict[int, ClientProxy] = {}
         self.loss: float | None = None
         self.reported: dict[str, Scalar] = {}
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"guard": None}  # a part of the run, which sets it again
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         if "legacy" in state:  # of version 0.1

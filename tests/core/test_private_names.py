@@ -40,7 +40,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow.graph.scheduler": {"_get_pool_advice", "_may_use_pool"},  # of byzflow's steps
     "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
     "byzflow_flower.robust.step": {"_buffer_rule", "_uses_reported_examples"},  # of Robust and VettedMean
-    "byzflow_flower.robust.start": {"_reply_validator"},  # of Robust
+    "byzflow_flower.robust.session_attributes": {"_run"},  # of Robust
     "byzflow_flower.robust.stragglers": {"_deliver_to_workers", "_get_attack_state"},  # of LocalGrid and AttackedGrid
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
     "byzflow.benchmark.drawn.receivers": {"_examples", "_raised_f_state"},
@@ -83,16 +83,27 @@ OWN_PRIVATE_NAMES = {
 }  # fmt: skip
 OLD_PICKLE_NAMES = {
     "byzflow.actors.mailbox": {"_each", "_kept", "_taken"},
-    "byzflow.common.renamed": {"_LegacyAdapter", "_LoaderBatches", "_Place", "_Translated", "_ViewLocation"},
+    "byzflow.common.renamed": {
+        "_LegacyAdapter",
+        "_LoaderBatches",
+        "_PeerRunner",
+        "_Place",
+        "_Translated",
+        "_ViewLocation",
+    },
     "byzflow.federation.nodes": {"_against", "_lies", "_step"},
     "byzflow.federation.runtime.members": {"_making"},
     "byzflow.learning.learner": {"_draws"},
     "byzflow.learning.model_vector": {"_places"},
     "byzflow.topology.varying": {"_drawn"},
-    "byzflow_flower.deprecated": {"_audits", "_checkpoint", "_exclude_after", "_file", "_server_update", "_trail"}
-    | {"_round_aggregator", "_round_nodes", "_rounds", "_uses_flower_loop", "_wrapped"},
-    "byzflow_flower.robust.strategy": {"_wrapped"},
-    "byzflow.server": {"_given_f", "_policy", "_spec", "_auto_rule", "_round_pool"},
+    "byzflow.aggregation.pickles": {"_loss_check", "_monitor", "_own_state", "_standings"},
+    "byzflow_flower.robust.pickles": {"_changes", "_kept_reports", "_model", "_noise", "_participants", "_repeats"}
+    | {"_strategy"},
+    "byzflow_flower.robust.old_pickles": {"_audits", "_checkpoint", "_evidence", "_exclude_after", "_file", "_model"}
+    | {"_noise", "_reply_validator", "_round_aggregator", "_round_nodes", "_rounds", "_run", "_server_update"}
+    | {"_trail", "_uses_flower_loop", "_wrapped"},
+    "byzflow.server": {"_given_f", "_policy", "_spec", "_auto_rule", "_round_pool"}
+    | {"_repeats", "_rounds", "_rule", "_server_loss"},
     "byzflow_lightning.deprecated": {"_audits", "_record", "_auto", "_deferred", "_guard", "_replay_log", "_rule"}
     | {"_should_audit"},
 }

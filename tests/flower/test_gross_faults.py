@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import FedAvg
 import byzflow
 from byzflow.registry.policies import list_policies
 from byzflow_flower import LocalGrid, Robust
-from byzflow_flower.robust.run import set_rule
+from byzflow_flower.robust.strategy import get_run
 
 D = 100
 START = {"w": np.full(D, 30.0), "head": np.zeros(D), "bn.running_mean": np.zeros(3), "bn.running_var": np.ones(3)}
@@ -142,7 +142,7 @@ def test_only_unequal_counts_stretch_the_step_after_round_one():
 
 def test_a_resumed_run_keeps_the_earlier_rule(tmp_path):
     earlier = protect()
-    set_rule(earlier, replace(earlier.rule, policy=list_policies("0.10")["server"]))
+    get_run(earlier).aggregator.set_rule(replace(earlier.rule, policy=list_policies("0.10")["server"]))
     earlier.save_state(tmp_path / "state")
     resumed = protect()
     resumed.load_state(tmp_path / "state")

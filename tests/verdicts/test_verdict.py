@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 import byzflow
 from byzflow.errors import ArgumentError
 from byzflow.experiments.verdict_page import render_verdict
-from byzflow.verdicts.rounds import Round, RoundLog, convert_report, find_low_shares
+from byzflow.verdicts.round_log import RoundLog
+from byzflow.verdicts.rounds import Round, convert_report, find_low_shares
 from byzflow.verdicts.verdict import judge_rounds, needs_attention
 
 NAMES = ("north", "south", "east")

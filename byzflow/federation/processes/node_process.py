@@ -35,7 +35,8 @@ from byzflow.peers.network.tcp import LINGER_S, Handler, NetworkMode, TcpNetwork
 from byzflow.peers.vector_aggregator import adapt_to_no_own_row
 from byzflow.transport.address import is_loopback
 from byzflow.transport.handshake import Refused
-from byzflow.verdicts.rounds import RoundLog, convert_report
+from byzflow.verdicts.round_log import RoundLog
+from byzflow.verdicts.rounds import convert_report
 
 DEFAULT_DEADLINE_S = 10.0
 

@@ -5,15 +5,16 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from functools import cached_property
 from logging import INFO, WARNING, getLogger
 
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.common.name_lists import join_names
+from byzflow.errors import sanitize_line
 from byzflow.verdicts import costs
 from byzflow.verdicts.participants import collect_claims
 from byzflow.verdicts.protection import list_new_failures
 from byzflow.verdicts.recovery import describe_unmatched_exclusions
+from byzflow.verdicts.round_log import LoggedFindings, describe_changes
 from byzflow.verdicts.rounds import SILENCES, name_node
 from byzflow_flower.audit.file import split_runs
 from byzflow_flower.audit.names import insert_names
@@ -26,17 +27,14 @@ FIRST_COST_CHECK = 8  # a round
 LASTING_SILENCE = 8  # requests in a row; dropouts by chance are rarely so long
 
 
-class ChangeLog:
+class ChangeLog(LoggedFindings):
     """Logs the changes between audits. `names` is the option `node_names`."""
 
     def __init__(self) -> None:
+        super().__init__()
         self._repeats = LogBackoff()
         self._reasons: dict[tuple[str, int], str] = {}  # by step and node, if its last reply was rejected
         self._silences: Counter[tuple[str, int]] = Counter()  # by step and node: unanswered requests in a row
-
-    @cached_property
-    def _failures(self) -> set[str]:
-        return set()
 
     def log_replies(self, audit: RoundAudit, asked: Collection[int], names: Mapping[int, str]) -> None:
         """Log each node that is rejected for a new reason, and each that is accepted again.
@@ -84,10 +82,15 @@ class ChangeLog:
 
     def log_costs(self, audits: Sequence[RoundAudit]) -> None:
         """Log each cost of the latest run once. They are checked at growing intervals, so the time stays linear."""
-        if len(audits) < FIRST_COST_CHECK or len(audits).bit_count() > 1:
+        checks_weights = self._start_weight_check(len(audits))
+        checks_costs = len(audits) >= FIRST_COST_CHECK and len(audits).bit_count() == 1
+        if not checks_weights and not checks_costs:
             return
         rounds = convert_run(split_runs(audits)[-1])
-        for line in costs.list_new_costs(rounds, self._failures):
+        lines = list(map(sanitize_line, self._list_new_ignored(rounds))) if checks_weights else []
+        if checks_costs:
+            lines += costs.list_new_costs(rounds, self._failures)
+        for line in lines:
             logger.warning("aggregate_train: round %d: %s", rounds[-1].number, line)
 
     def _list_lasting_problems(self, audit: RoundAudit, f: int) -> list[str]:
@@ -105,19 +108,13 @@ class ChangeLog:
 
 
 def _list_node_changes(before: RoundAudit, audit: RoundAudit) -> list[str]:
-    earlier = dict((before.suspects or {}).items())
-    suspects = audit.suspects or {}
-    new = {node: evidence for node, evidence in suspects.items() if node not in earlier}
-    claims = collect_claims([convert_audit(audit)]) if new else {}
-    lines = []
-    for node, evidence in new.items():
-        claim = claims.get(name_node(node))
-        lines.append(f"node {node} is suspect: {evidence}" + (f". Self-reported: {claim}" if claim else ""))
-    for node in earlier:
-        if node in audit.departed:
-            lines.append(f"the suspect node {node} has disconnected")
-        elif node not in suspects:
-            lines.append(f"node {node} is no longer suspect")
+    earlier = {name_node(node): evidence for node, evidence in (before.suspects or {}).items()}
+    suspects = {name_node(node): evidence for node, evidence in (audit.suspects or {}).items()}
+    if suspects.keys() - earlier.keys():
+        claims = collect_claims([convert_audit(audit)])
+        for name in suspects.keys() & claims.keys():
+            suspects[name] += f". Self-reported: {claims[name]}"
+    lines = describe_changes(earlier, suspects, set(map(name_node, audit.departed)))
     for node in audit.excluded:
         if node not in before.excluded:
             lines.append(f"node {node} is excluded after malformed replies")

@@ -77,7 +77,7 @@ class AuditTrail:
         return vars(self) | {"_board": None, "board folder": folder, "_written_reputation": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"_changes": ChangeLog(), "_kept_reports": {}} | state)  # earlier releases had none
+        vars(self).update(state)
         if (folder := vars(self).pop("board folder", None)) is not None:
             self._board = _open_tensorboard(folder)
 

@@ -99,9 +99,6 @@ class InnerStrategy:
         self._gets_own_replies = is_plain and bool(self._own_train) and not self._privacy_wrappers
         self.innermost = wrapping.find_innermost(strategy)  # it samples nodes and names the weights
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"_metrics": None, "guard": ClaimGuard("capped")} | state)  # version 0.2 had neither
-
     @property
     def weighted_by_key(self) -> str:
         return str(getattr(self.innermost, "weighted_by_key", "num-examples"))

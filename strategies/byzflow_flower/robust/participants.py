@@ -47,12 +47,6 @@ class Participants:
         self.requests: list[Message] = []  # of training, also those to excluded nodes
         self.asked: dict[str, list[int]] = {"train": [], "evaluate": []}
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-        if "max_connected" in state:  # up to version 0.8
-            self.num_members = vars(self).pop("max_connected")
-            self.members = Members(self.connected or self.saved, self.num_members)
-
     @property
     def retired(self) -> frozenset[int]:
         """The excluded nodes that are not connected."""

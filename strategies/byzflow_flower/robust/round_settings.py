@@ -70,8 +70,7 @@ class RoundSettings(Tolerance):
         if self.chooses_f:
             return max(MIN_ASKED, self.count_required(1))
         f = self.choose_f(max(1, sampled), max(1, connected), rounds)
-        operator = self.build_operator(f)
-        return count_required_participants(operator, operator.declared or f or 0)
+        return count_required_participants(*self.choose_operator(f))
 
     def check_enough_clients(self, sampled: int, connected: int, rounds: int, sampling: Sampling | None = None) -> None:
         """Raise TooFewClients, with the next step, if a round has too few clients for the aggregator."""
@@ -104,8 +103,8 @@ class RoundSettings(Tolerance):
             expected = sampling.predict_size(nodes)
         size = self._find_sample_size(expected, nodes, rounds)
         if expected < size or not steps:
-            f = self.choose_f(size, nodes, rounds)
-            steps.append(sampling.advise_size(size, nodes - (self.build_operator(f).declared or f or 0)))
+            _, f = self.choose_operator(self.choose_f(size, nodes, rounds))
+            steps.append(sampling.advise_size(size, nodes - f))
         return ", and ".join(steps) + self._offer_lower_f(sampled)
 
     def _find_sample_size(self, sampled: int, connected: int, rounds: int) -> int:

@@ -26,6 +26,7 @@ from byzflow_flower.robust.grace import NEEDS_LOOP, Grace
 from byzflow_flower.robust.inner_strategy import InnerStrategy
 from byzflow_flower.robust.node_check import NodeCheck
 from byzflow_flower.robust.participants import Participants
+from byzflow_flower.robust.replies import ReplyValidator
 from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.step import RoundAggregator
 from byzflow_flower.robust.stragglers import Stragglers, unwrap_grid
@@ -33,13 +34,6 @@ from byzflow_flower.robust.wrapping import is_older_api
 
 if TYPE_CHECKING:
     from byzflow_flower.robust.strategy import Robust
-
-
-def set_rule(settings: Robust, rule: RoundSettings) -> None:
-    """Set `rule`, and the `operator` and `f` that hold until `configure_train` chooses those of a round."""
-    settings.rule = rule
-    settings.operator = rule.build_operator(rule.first_f)
-    settings.f = settings.operator.declared or rule.first_f or 0
 
 
 @dataclass
@@ -57,8 +51,9 @@ class RobustRun:
     grace: Grace | None = None
     stragglers: Stragglers = field(default_factory=Stragglers)
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"stragglers": Stragglers()} | state)  # earlier releases had none
+    @property
+    def reply_validator(self) -> ReplyValidator:
+        return ReplyValidator(self.aggregator.model, self.nodes, self.aggregator.noise is not None)
 
     def begin_step(self, settings: Robust, step: str, messages: list[Message], grid: Any) -> list[Message]:
         """Return the messages for which a step waits. Hung nodes get theirs from here, and count as missing."""
@@ -126,8 +121,8 @@ class RobustRun:
         policy = read_policy(saved)
         if policy.rule:
             if settings.rule.policy.rule and policy != settings.rule.policy:
-                set_rule(settings, replace(settings.rule, policy=policy))
-                self.aggregator.check_options(settings.operator, has_pool=self.aggregator.pool is not None)
+                self.aggregator.set_rule(replace(settings.rule, policy=policy))
+                self.aggregator.check_options(has_pool=self.aggregator.pool is not None)
             for name in list_server_state() - settings.operator.accepts:  # any aggregator may follow "auto"
                 state.pop(name, None)
         unknown = ", ".join(sorted(state.keys() - settings.operator.accepts))

@@ -105,7 +105,7 @@ def _raise_if_untrained(run: RobustRun, f: int) -> None:
 
 def _attach_grace(robust: Robust, run: RobustRun, grid: Any) -> None:
     if run.grace is not None and grid is not None:
-        run.grace.attach(grid, run.stragglers, partial(robust._reply_validator.is_usable, robust.weighted_by_key))
+        run.grace.attach(grid, run.stragglers, partial(run.reply_validator.is_usable, robust.weighted_by_key))
 
 
 def _prepare_flower_loop(robust: Robust, run: RobustRun, call: StartCall, knows_rounds: bool) -> None:

@@ -17,13 +17,12 @@ from numpy.typing import NDArray
 
 import byzflow
 from byzflow.aggregation import state as memory
-from byzflow.aggregation import suspects
 from byzflow.aggregation.monitor import Observation
 from byzflow.aggregation.participation import find_common_rejection
-from byzflow.aggregation.round_runner import RoundRunner
 from byzflow.aggregation.round_updates import Changes, Result, RoundUpdates
 from byzflow.aggregation.server_loss import MAX_VALIDATED, SERVER_LOSS, Loss
 from byzflow.aggregation.server_round import run_round
+from byzflow.aggregation.session import ServerSession
 from byzflow.common.name_lists import join_names
 from byzflow.engine.result import Aggregation
 from byzflow.engine.screening import ScreenedMixing
@@ -43,6 +42,7 @@ from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.parts import SERVER, aggregate_parts
 from byzflow_flower.robust.privacy import ServerNoise
 from byzflow_flower.robust.replies import NO_REPLY, Reply
+from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.update_loss import UpdateLoss, choose_array_f
 
@@ -69,12 +69,13 @@ class StepResult:
 
 
 @dataclass
-class RoundAggregator(RoundRunner):
+class RoundAggregator(ServerSession):
     """Turns the valid replies of a round into one robust update.
 
     `check_missing_votes` raises RowsError if missing clients cannot vote for no change beside these replies.
     """
 
+    rule: RoundSettings
     model: ServerModel
     participants: Participants
     noise: ServerNoise | None
@@ -100,16 +101,9 @@ class RoundAggregator(RoundRunner):
         return self.server_loss if isinstance(self.server_loss, Validators) else None
 
     def __post_init__(self) -> None:
-        super().__init__(byzflow.Operator())  # each round brings its own aggregator
+        host = FLOWER if self.validators is None else replace(FLOWER, faster_validation=(MAX_VALIDATED,))  # no pool
+        super().__init__(self.rule, host)
         self.evidence = {}
-        if self.validators is not None:  # they need no pool
-            self.host = replace(FLOWER, faster_validation=(MAX_VALIDATED,))
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        self.reader = ReplyReader(None)  # earlier releases had no reader, and no state here
-        self.__post_init__()
-        vars(self).update(state)
-        self.evidence = self.state.get(suspects.STATE_KEY, self.evidence)  # as version 0.6 kept it
 
     def aggregate_replies(
         self, number: int, replies: list[Reply], rejected: list[Rejection], settings: Robust, is_first: bool
@@ -118,8 +112,6 @@ class RoundAggregator(RoundRunner):
 
         If no update can be computed, the result has no replies and an empty update, and keeps the aggregator's state.
         """
-        self.operator = settings.operator
-        self.f = settings.f
         self.round_index = number - 1
         self.record_sampling(len(self.participants.asked["train"]), self.participants.population)
         if self.validators is not None:  # these have had their timeout
@@ -177,6 +169,9 @@ class RoundAggregator(RoundRunner):
         for node, fact in facts.items():
             self.log_once("incomplete", WARNING, f"node {node}: {fact}. Unless that is intended, check its code", node)
         return facts
+
+    def _needs_new_operator(self, f: int | None) -> bool:
+        return True  # what an app has assigned holds for one round
 
     def _log(self, level: int, line: str) -> None:
         super()._log(level, f"aggregate_train: {insert_names(line, self.participants.names)}")

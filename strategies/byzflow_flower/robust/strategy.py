@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
 from functools import wraps
 from logging import INFO, WARNING, getLogger
 from pathlib import Path
@@ -22,12 +21,11 @@ from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow.registry.auto import describe_choice
 from byzflow.registry.plugins import AUTO
 from byzflow.verdicts.verdict import Verdict
-from byzflow_flower import deprecated
 from byzflow_flower.audit.names import add_registered_names, check_names
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.internals import check_flower
-from byzflow_flower.robust import privacy, round_settings
+from byzflow_flower.robust import old_pickles, pickles, privacy, round_settings
 from byzflow_flower.robust.attributes import ForwardedAttributes
 from byzflow_flower.robust.checkpoint import prepare_checkpoint_file
 from byzflow_flower.robust.claim_guard import ClaimGuard
@@ -54,10 +52,18 @@ from byzflow_flower.robust.options import (
     warn_of_hidden_names,
 )
 from byzflow_flower.robust.participants import Participants
-from byzflow_flower.robust.replies import ReplyValidator
-from byzflow_flower.robust.run import RobustRun, set_rule
+from byzflow_flower.robust.run import RobustRun
 from byzflow_flower.robust.run_config import Scalar, drop_unused_loss, read_options
 from byzflow_flower.robust.server_model import ServerModel
+from byzflow_flower.robust.session_attributes import (
+    PACKED,
+    RUN,
+    SessionAttribute,
+    attach_run,
+    expose_session,
+    has_session,
+    is_old_pickle,
+)
 from byzflow_flower.robust.sizes import NodeSizes, mention_unequal_sizes, parse_sizes
 from byzflow_flower.robust.start import run_rounds
 from byzflow_flower.robust.start_call import StartCall
@@ -244,9 +250,9 @@ class Robust(ForwardedAttributes, Strategy):
     [array([1., 1.])]
     """
 
-    rule: round_settings.RoundSettings
-    operator: byzflow.Operator
-    f: int
+    rule = SessionAttribute[round_settings.RoundSettings]("rule")
+    operator = SessionAttribute[byzflow.Operator]("operator")
+    f = SessionAttribute[int]("f")
 
     @accept_old_arguments(spec="aggregator")
     def __init__(
@@ -298,51 +304,50 @@ class Robust(ForwardedAttributes, Strategy):
         rule = round_settings.RoundSettings(
             aggregator, f, fraction, per_layer, has_validation=loss is not None, has_validators=has_validators
         )
-        set_rule(self, rule)
+        operator, first_f = rule.choose_operator(rule.first_f)
         buffers = DEFAULT_BUFFERS if buffers is None else buffers
         conflicts = list_noise_conflicts(per_layer, examples_cap, sizes, differences, buffers)
-        self._noise = self._find_server_noise(strategy, conflicts)
-        check_options(self.operator, self.f, examples_cap, sizes, buffers, exclude_after, server_update)
-        is_plain_mean = [stage.name for stage in self.operator.parts] == ["mean"]
+        noise = self._find_server_noise(strategy, operator, conflicts)
+        check_options(operator, first_f, examples_cap, sizes, buffers, exclude_after, server_update)
+        is_plain_mean = [stage.name for stage in operator.parts] == ["mean"]
         check_metric_options(function_metrics, strategy_metrics, is_plain_mean)
         check_audit_options(audit, audit_file, tensorboard_dir)
         check_kept_checkpoints(keep_checkpoints, checkpoint)
-        graceful = prepare_grace(grace, strategy, self.f)
+        graceful = prepare_grace(grace, strategy, first_f)
         stragglers = Stragglers(parse_hung_timeouts(hung_timeouts))
         set_aside = parse_node_ids("exclude_nodes", exclude_nodes)
         names = {} if node_names is None else check_names(node_names)
         self.examples_cap = examples_cap
-        self.buffers = buffers if self._noise is None else "server"
+        self.buffers = buffers if noise is None else "server"
         self.buffer_names = None if buffer_names is None else parse_patterns("buffer_names", buffer_names)
         self.trained = parse_patterns("trained", trained)
-        nodes = Participants(parse_sizes(sizes, self.operator, self.f))
-        self._model = model = ServerModel(tied)
+        nodes = Participants(parse_sizes(sizes, operator, first_f))
+        model = ServerModel(tied)
         guard = ClaimGuard(function_metrics, None if nodes.sizes is None else nodes.sizes.get_declared())
         nodes.names = guard.names = names
         nodes.registered_names = names if node_names is None else None
-        wrapped = InnerStrategy(strategy, model, nodes, self._noise, is_plain_mean, strategy_metrics, guard)
-        self._reply_validator = ReplyValidator(model, nodes, self._noise is not None)
+        wrapped = InnerStrategy(strategy, model, nodes, noise, is_plain_mean, strategy_metrics, guard)
         check_votes = wrapped.check_missing_votes
-        patterns = parse_differences(differences, is_plain_mean, self._noise is not None)
+        patterns = parse_differences(differences, is_plain_mean, noise is not None)
         reader = ReplyReader(patterns, strategy, is_explicit_median(buffers))
-        runner = RoundAggregator(model, nodes, self._noise, server_update, check_votes, audit, loss, reader)
+        runner = RoundAggregator(rule, model, nodes, noise, server_update, check_votes, audit, loss, reader)
         runner.trusted = parse_node_ids("trusted_nodes", trusted_nodes)
         runner.max_validated = max_validated
-        runner.check_options(self.operator, pool is not None, set_aside)
+        runner.check_options(pool is not None, set_aside)
         if isinstance(loss, Validators):
-            loss.check_options(self.operator, set_aside)
+            loss.check_options(operator, set_aside)
             loss.names = names
         if pool is not None:
             from byzflow.actors.loss_pool import make_pool
 
-            runner.pool = make_pool(pool, self.operator, loss)
+            runner.pool = make_pool(pool, operator, loss)
         trail = AuditTrail(exclude_after, audit_file, tensorboard_dir)
         file = None if checkpoint is None else prepare_checkpoint_file(checkpoint)
         trail.set_aside = set_aside
         trail.names = names
         if keep_checkpoints and file is not None:
             trail.kept_folder = str(file.parent)
-        self._run = RobustRun(nodes, runner, wrapped, trail, file, grace=graceful, stragglers=stragglers)
+        attach_run(self, RobustRun(nodes, runner, wrapped, trail, file, grace=graceful, stragglers=stragglers))
         wrapped.log_own_steps()
         warn_of_hidden_names(strategy, RESERVED_NAMES)
         if aggregator is None and self.f:
@@ -350,21 +355,31 @@ class Robust(ForwardedAttributes, Strategy):
         self.strategy = strategy  # from here on, its attributes can be set through this object
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_run": replace(self._run, resumable=None)}  # a copy resumes from the checkpoint
+        parts = pickles.pack_run(self._run) | {"has default buffers": is_default(self.buffers)}
+        settings = {name: value for name, value in vars(self).items() if name != RUN}
+        if is_default(self.buffers):
+            settings["buffers"] = str(self.buffers)
+        return settings | {PACKED: parts}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        is_current = isinstance(state.get("_run"), RobustRun)
-        if not is_current and "_wrapped" in state:  # versions 0.2 to 0.9 had the parts as attributes
-            parts = [state.pop(name) for name in deprecated.PICKLED_PARTS if name in state]
-            self._run = RobustRun(*parts)
-        elif not is_current:  # version 0.1 had other parts
-            Robust.__init__(self, state["strategy"], **deprecated.read_pickled_options(state))
-            deprecated.restore_pickled_run(self._run, state)
-        vars(self).update(state | vars(self))
-        if "evidence" in vars(self._run.trail):  # earlier releases kept it there
-            self._run.aggregator.evidence = vars(self._run.trail).pop("evidence")
-        if "state" in vars(self):  # and this here
-            self.state = vars(self).pop("state")
+        expose_session(type(self))
+        vars(self).update(state)
+
+    @property
+    def _run(self) -> RobustRun:
+        """The run. That of a pickle is built when it is first needed, since a subclass may load it by itself."""
+        attributes = vars(self)
+        if PACKED in attributes:
+            parts = attributes.pop(PACKED)
+            attributes[RUN] = pickles.unpack_run(parts)
+            if parts["has default buffers"] and self.buffers == DEFAULT_BUFFERS:
+                self.buffers = DEFAULT_BUFFERS
+        elif is_old_pickle(self):
+            attributes[RUN] = pickles.unpack_run(pickles.pack_run(old_pickles.take_run(self, Robust.__init__)))
+        elif RUN not in attributes:
+            raise AttributeError("Robust.__init__ has not been called")
+        run: RobustRun = attributes[RUN]
+        return run
 
     def _get_wrapped_attribute(self, name: str) -> Any:
         if name in SUCCESSORS and not hasattr(self.strategy, name):
@@ -394,7 +409,7 @@ class Robust(ForwardedAttributes, Strategy):
 
     @state.setter
     def state(self, state: Mapping[str, Any]) -> None:
-        if "_reply_validator" in vars(self):  # a subclass may set it before `__init__`, which resets it
+        if has_session(self):  # a subclass may set it before `__init__`, which resets it
             self._run.aggregator.state = dict(state)
 
     @property
@@ -440,8 +455,10 @@ class Robust(ForwardedAttributes, Strategy):
         """Return the wrapped strategy's messages, without those to excluded nodes. Replies are compared with them."""
         if self._run.checkpoint is not None and self._run.resumable is None:
             raise FederationError("checkpoint needs Robust as the outermost strategy: call the start of Robust itself")
-        if self._noise is not None:
-            self._noise.check_aggregator(self.operator)  # an app may change the clipping norm between rounds
+        model = self._run.aggregator.model
+        noise = self._run.aggregator.noise
+        if noise is not None:
+            noise.check_aggregator(self.operator)  # an app may change the clipping norm between rounds
         is_first_round = len(self.audit) == 0
         validators = self._run.aggregator.validators
         if is_first_round:
@@ -460,12 +477,12 @@ class Robust(ForwardedAttributes, Strategy):
         nodes.requests = list(self.strategy.configure_train(server_round, arrays, config, grid))
         messages = nodes.select_requests("train", nodes.requests, self._run.trail.unasked)
         if nodes.requests:
-            self._model.record_sent_model(nodes.requests, names, self.trained, self.buffer_names)
+            model.record_sent_model(nodes.requests, names, self.trained, self.buffer_names)
             if is_first_round:
-                check_state_shapes(self.operator, self.state, self._model.sent)
-                self._run.aggregator.reader.select_named_arrays(self._model.sent)  # it raises before any training
-            if self._noise is not None:  # not from replies: the model would reveal which names a client has sent
-                self._model.ties.guess_from_equal_arrays(self._model.record, self._model.sent.arrays)
+                check_state_shapes(self.operator, self.state, model.sent)
+                self._run.aggregator.reader.select_named_arrays(model.sent)  # it raises before any training
+            if noise is not None:  # not from replies: the model would reveal which names a client has sent
+                model.ties.guess_from_equal_arrays(model.record, model.sent.arrays)
             nodes.counts_listed = self.rule.f == "auto" or self.rule.tolerates_fifth
             nodes.record_connected(frozenset(grid.get_node_ids()), self._run.trail.set_aside)
             if nodes.registered_names is not None and (is_first_round or nodes.joined):
@@ -488,11 +505,12 @@ class Robust(ForwardedAttributes, Strategy):
             return self.strategy.aggregate_train(server_round, [])
         is_first = len(self.audit) == 0
         replies = self._run.finish_step("train", replies)
-        valid, rejected = self._reply_validator.validate_training(replies, self.weighted_by_key, self.operator, self.f)
+        session = self._run.aggregator
+        validator = self._run.reply_validator
+        valid, rejected = validator.validate_training(replies, self.weighted_by_key, session.operator, session.f)
         members = self._run.nodes.connected.difference(self._run.trail.set_aside) or None
-        self._run.trail.members = self._run.aggregator.members = members
-        result = self._run.aggregator.aggregate_replies(server_round, valid, rejected, self, is_first)
-        self.f = self._run.aggregator.round_f
+        self._run.trail.members = session.members = members
+        result = session.aggregate_replies(server_round, valid, rejected, self, is_first)
         log_verdict_at_end(self._run.trail)
         audit = self._run.nodes.complete_audit(result.audit, self._run.trail.set_aside)
         if "next_loss" in audit.basis and self._run.wrapped.may_change_step:
@@ -502,12 +520,12 @@ class Robust(ForwardedAttributes, Strategy):
         self._run.trail.note_medians(*self._run.wrapped.describe_medians("train", result.replies))
         self._run.trail.record_training(audit, self.f, self._run.nodes.asked["train"])
         weighs_equally = self._run.nodes.sizes is None and self.examples_cap is None
-        if is_first and weighs_equally and self._noise is None:  # the noise needs equal weights
+        if is_first and weighs_equally and session.noise is None:  # the noise needs equal weights
             mention_unequal_sizes([reply.examples for reply in valid], self.operator, self.f)
         has_update = False
         if result.has_changes:
             has_update = any(values.any() for values in reversed(result.update.values()))
-        has_step = has_update or self._noise is not None
+        has_step = has_update or session.noise is not None
         arrays, metrics = self._run.wrapped.finish_training(result, self, self._buffer_rule, is_first)
         if arrays is None or not has_step:
             self._run.trail.unchanged_rounds += 1  # in a row
@@ -544,7 +562,7 @@ class Robust(ForwardedAttributes, Strategy):
         if not self._run.nodes.asked["evaluate"]:
             return self.strategy.aggregate_evaluate(server_round, [])
         replies = self._run.finish_step("evaluate", replies)
-        valid, rejected = self._reply_validator.validate_evaluation(replies, self.weighted_by_key, self.f)
+        valid, rejected = self._run.reply_validator.validate_evaluation(replies, self.weighted_by_key, self.f)
         operator = "mean of metrics" if self._run.wrapped.is_plain_mean else "median of metrics"
         audit = RoundAudit(server_round, operator, {}, tuple(rejected), step="evaluate")
         reports = None
@@ -573,8 +591,10 @@ class Robust(ForwardedAttributes, Strategy):
     def _choose_private_aggregator(self, strategy: Strategy, aggregator: Any, has_f: bool) -> Any:
         return privacy.choose_private_aggregator(strategy, aggregator, has_f)
 
-    def _find_server_noise(self, strategy: Strategy, conflicts: Sequence[str]) -> privacy.ServerNoise | None:
-        return privacy.find_server_noise(strategy, self.operator, conflicts)
+    def _find_server_noise(
+        self, strategy: Strategy, operator: byzflow.Operator, conflicts: Sequence[str]
+    ) -> privacy.ServerNoise | None:
+        return privacy.find_server_noise(strategy, operator, conflicts)
 
     @property
     def _buffer_rule(self) -> str:
@@ -594,9 +614,7 @@ class Robust(ForwardedAttributes, Strategy):
             num_sampled = nodes.count_expected(self._run.trail.set_aside)
         elif self.rule.tolerates_fifth:
             num_sampled = nodes.count_without_dropouts(self._run.trail.set_aside)
-        runner.set_f(self.rule, self.rule.choose_f(num_sampled, nodes.num_members, self._run.rounds))
-        self.operator = runner.operator
-        self.f = runner.f
+        runner.begin_round(num_sampled, nodes.num_members, self._run.rounds)
         if len(self.audit) == 0:
             if self.rule.policy.rule:
                 log(INFO, "configure_train: %s", describe_choice(self.operator, self.rule.policy))
@@ -605,7 +623,7 @@ class Robust(ForwardedAttributes, Strategy):
             node_check = self._run.make_node_check(self.rule)
             node_check.check_first_sample(Sampling.of_training(self.strategy))
             node_check.warn_if_flower_may_hang(self._run.wrapped.innermost, self.f)
-        runner.log_tolerance(self.rule, num_sampled, nodes.num_members, self._run.rounds, "configure_train")
+        runner.log_tolerance(num_sampled, nodes.num_members, self._run.rounds, "configure_train")
 
 
 def get_run(strategy: Robust) -> RobustRun:

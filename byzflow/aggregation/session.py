@@ -1,0 +1,59 @@
+"""The rule, the f and the memory of one server. Its host counts the members."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from logging import INFO, WARNING, getLogger
+from typing import Any
+
+from byzflow.aggregation.round_runner import RoundRunner, check_trusted
+from byzflow.aggregation.server_loss import check_max_validated, check_server_loss
+from byzflow.aggregation.tolerance import Tolerance
+from byzflow.verdicts.hosts import Host
+
+
+class ServerSession(RoundRunner):
+    """The rounds of `Robust`, `RobustServer` or a peer's mixer. Their `rule` chooses the aggregator and f of each."""
+
+    _logged_tolerance = (-1, INFO)  # f, and the level of its line
+
+    def __init__(self, rule: Tolerance, host: Host) -> None:
+        super().__init__(*rule.choose_operator(rule.first_f))
+        self.rule = rule
+        self.host = host
+        self.tolerates_minority = rule.tolerates_minority
+
+    def set_rule(self, rule: Tolerance) -> None:
+        """Follow another rule. Its first f holds until the next round chooses one."""
+        self.rule = rule
+        self.set_f(rule.first_f)
+
+    def set_f(self, f: int | None) -> None:
+        self.operator, self.round_f = self.rule.choose_operator(f)
+        self.tolerates_minority = self.rule.tolerates_minority
+
+    def begin_round(self, asked: int, members: int, rounds: int, min_f: int = 0) -> None:
+        """Choose the f of a round that asks so many of the members. A fifth is at least `min_f`."""
+        f = self.rule.choose_f(asked, members, rounds)
+        if self.rule.tolerates_fifth:
+            f = max(f or 0, min_f)
+        if self._needs_new_operator(f):
+            self.set_f(f)
+
+    def log_tolerance(self, asked: int, members: int, rounds: int, prefix: str) -> None:
+        """Log an f that the user has not given, when it changes or when the members outgrow the samples."""
+        if not self.rule.chooses_f or self._logged_tolerance == (self.f, WARNING):
+            return
+        level, line = self.rule.describe_f(self.f, asked, members, rounds, self.host.loss_option)
+        if (self.f, level) != self._logged_tolerance:
+            self._logged_tolerance = self.f, level
+            getLogger(self.host.logger).log(level, "%s: %s", prefix, line)
+
+    def check_options(self, has_pool: bool, excluded: Collection[Any] = ()) -> None:
+        """Raise SpecError if the aggregator needs an option that is missing, or would ignore one."""
+        check_server_loss(self.operator, self.server_loss, has_pool=has_pool, option=self.host.loss_option)
+        check_max_validated(self.operator, self.max_validated)
+        check_trusted(self.operator, self.trusted, excluded)
+
+    def _needs_new_operator(self, f: int | None) -> bool:
+        return self.rule.chooses_f and f != self.f
