@@ -459,13 +459,11 @@ def test_a_long_category_is_used_unless_it_shows_people(
         assert name not in get_categories(describe_simulated_data(tmp_path, *SITES_BY_FILE, f"data.exclude={setting}"))
 
 
-def test_a_changed_reference_warns_and_a_schema_chooses_it(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_reference_is_sorted_or_chosen_by_a_schema(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     folder, schema = tmp_path / "data", tmp_path / "schema.toml"
     for site in "ab":
         write_site_csv(folder / f"{site}.csv", 60, arm=lambda row: ("placebo", "drug")[row // 30])
     assert get_categories(describe_simulated_data(folder, *SITES_BY_FILE))["arm"] == ("drug", "placebo")
-    (warning,) = caplog.messages
-    assert "order: arm = drug (was placebo);" in warning
     assert (
         invoke_with_site_config(
             "describe", "-o", str(schema), settings=[f"data.name={folder}", *SITES_BY_FILE]
@@ -477,4 +475,4 @@ def test_a_changed_reference_warns_and_a_schema_chooses_it(tmp_path: Path, caplo
         "placebo",
         "drug",
     )
-    assert caplog.messages == [warning]
+    assert caplog.messages == []

@@ -104,7 +104,6 @@ def describe_sites(
                 )
     specs = [*columns.values()]
     if sorts_words:
-        warnings += _describe_new_references(specs)
         specs = [structs.replace(spec, words=sort_words(spec.words), shares=()) for spec in specs]
     return Description(label=used_label, columns=tuple(specs)), [*format_warnings(warned), *warnings]
 
@@ -173,7 +172,7 @@ def _describe_long_column(column: Input) -> str:
         )
     return (
         f"column {name} has over {MAX_WORDS} categories, and the model stores {len(column.words)} of them: if they are "
-        f"people, or to ignore it as byzflow 0.5 did, set data.exclude = {json.dumps([name], ensure_ascii=False)}"
+        f"people, or to ignore the column, set data.exclude = {json.dumps([name], ensure_ascii=False)}"
     )
 
 
@@ -211,21 +210,6 @@ def _pool_classes(label: Label, agreed: Label, sites: Sequence[_Site]) -> Label:
         assert site.samples.labels is not None
         common -= site.screen.list_rare_classes(as_words(site.samples.labels))
     return _withhold_classes(label, [agreed, Label(classes=tuple(common))])
-
-
-def _describe_new_references(columns: Sequence[Input]) -> list[str]:
-    """Return a warning if sorting changes the first word of any column, with which its coefficients are compared."""
-    changes = []
-    for column in columns:
-        ordered = sort_words(column.words)
-        if ordered[:1] != column.words[:1]:
-            changes.append(f"{column.name:.80} = {ordered[0]:.40} (was {column.words[0]:.40})")
-    if not changes:
-        return []
-    return [
-        f"since byzflow 0.4, the reference category is the first in sorted order: {', '.join(changes)}; to choose it, "
-        "put it first in `words` of a schema file from `byzflow describe`, and set data.description"
-    ]
 
 
 def name_groups(cells: Sequence[str], samples: Samples, options: ReadOptions) -> tuple[str, ...]:

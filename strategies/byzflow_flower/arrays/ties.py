@@ -63,7 +63,7 @@ class Ties:
             for name, original in list(copies.items())[:1]:
                 logger.warning(
                     "%r equals %r, but a name marks a copy, so it keeps its values. If that is right, pass tied={} or "
-                    "your other ties. If it is the same array, as byzflow 0.1 assumed, pass tied=%r",
+                    "your other ties. If it is the same array, pass tied=%r",
                     *(name, original, self.leaders | copies),
                 )
         if new := [(name, leader) for name, leader in self.leaders.items() if name not in before]:

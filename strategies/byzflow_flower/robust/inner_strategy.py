@@ -364,7 +364,7 @@ class InnerStrategy:
             self.guard.warn_once(
                 "means",
                 "with the plain mean, metrics and BatchNorm's statistics are means, and your strategy's steps see each "
-                'client. Pass strategy_metrics="own" to keep that, or "median" for the medians of byzflow 0.1',
+                'client. Pass strategy_metrics="own" to keep that, or "median" for medians',
             )
 
     def _get_unchanged_model(self) -> ArrayRecord | None:
