@@ -42,6 +42,8 @@ SCREENED = ADVISED["server"]
 VETTED = ADVISED["minority"] + drawn.SUFFIXES[WITHOUT_F]
 EXAMINED = [SCREENED, VETTED, ADVISED["gossip"]]
 """The aggregators whose weaknesses the page lists."""
+VERDICT_HEADERS = "| verdict with |", "| healthy runs with a suspect"
+"""They start the report's tables of suspects. The stored runs have those of older verdicts, so the page omits them."""
 HEADLINE_ROWS = {
     "mean with equal weights (unprotected)": "mean",
     "`trimmed_mean`": "trimmed_mean",
@@ -95,11 +97,10 @@ def format_tables() -> dict[str, str]:
     results = drawn.read_known_results()
     groups = drawn.group_tasks(results, TASKS)
     tables |= format_headlines(results)
-    tables["tasks: gossip"] = drawn_tables.format_summary(results, groups["gossip"])
-    tables["tasks: literature"] = drawn_tables.format_summary(results, draw_tasks("literature", drawn.KNOWN_SEED))
     baselines = drawn.list_baselines(groups["server"][0])
     tables["tasks: verdicts"] = drawn_tables.format_verdicts(results, groups["server"], skipped=baselines)
-    tables["tasks: report"] = drawn_tables.format_report(results, TASKS, EXAMINED)
+    parts = drawn_tables.format_report(results, TASKS, EXAMINED).split("\n\n")
+    tables["tasks: report"] = "\n\n".join(part for part in parts if not part.startswith(VERDICT_HEADERS))
     tables["backdoors"] = backdoors.format_summary(results, BACKDOOR_TASKS)
     tables["backdoors: scenarios"] = backdoors.format_scenarios(results, BACKDOOR_TASKS)
     return tables

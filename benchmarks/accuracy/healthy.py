@@ -31,7 +31,7 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "validation": {"server_loss": True},
     "validation, latest sizes": {"server_loss": True, "sizes": "latest"},
     "no arguments": {},
-    "version 0.11": {"policy": list_policies("0.10")["fifth"]},
+    "screened_mean": {"policy": list_policies("0.10")["fifth"]},
     "latest sizes": {"sizes": "latest"},
 }
 """The options of `Robust`. True stands for the federation's own value."""
@@ -67,8 +67,8 @@ def format_results(draws: Sequence[Settings], scores: dict[str, list[tuple[float
     for index in sorted(worst):
         cases.append([draws[index].describe(), *("{:.0f} / {:.0f}".format(*row[index]) for row in scores.values())])
     summary = format_table(["early / final", "accuracy", "mean gap", "median gap", "largest gap"], means)
-    loss = np.subtract(scores["version 0.11"], scores["no arguments"])[:, 1].max()
-    comparison = f"Without arguments, no federation ends more than {loss:.1f} points behind version 0.11."
+    loss = np.subtract(scores["screened_mean"], scores["no arguments"])[:, 1].max()
+    comparison = f"Without arguments, no federation ends more than {loss:.1f} points behind `screened_mean`."
     return f"{summary}\n\n{comparison}\n\n{format_table(['federation', *scores], cases)}"
 
 

@@ -6,7 +6,6 @@ The task is `digits`, and rank 0 attacks. `monitored_mean` is the rule of "auto"
 from __future__ import annotations
 
 import argparse
-import math
 import os
 from dataclasses import replace
 from functools import partial
@@ -28,10 +27,13 @@ from byzflow_lightning import AttackedDDP, RobustDDP
 
 BACKDOOR = "trigger in 1 of 4"
 ATTACKS: dict[str, dict[str, Any]] = {
+    "none": {},
+    "ipm(tau=10)": {"attack": "ipm(tau=10)"},
     "alie(z=1.5)": {"attack": "alie(z=1.5)"},
     BACKDOOR: {"poison": partial(add_trigger, share=1 / 4)},
 }
-AGGREGATORS = ("monitored_mean", "auto")
+PLAIN = "plain DDP"
+AGGREGATORS = (PLAIN, "monitored_mean", "auto")
 
 
 class TaskModule(LightningModule):
@@ -49,8 +51,11 @@ class TaskModule(LightningModule):
 
 def fit_rank(task: Task, spec: str, attack: str, rank: int) -> Outcome:
     os.environ["LOCAL_RANK"] = str(rank)  # so Lightning starts no processes
-    robust = RobustDDP(spec, f=task.f, exchangeable=True if spec == "auto" else None)
-    callbacks: list[Callback] = [AttackedDDP(ranks=[0], **ATTACKS[attack]), robust]
+    callbacks: list[Callback] = []
+    if ATTACKS[attack]:
+        callbacks.append(AttackedDDP(ranks=[0], **ATTACKS[attack]))
+    if spec != PLAIN:
+        callbacks.append(RobustDDP(spec, f=task.f, exchangeable=True if spec == "auto" else None))
     module = TaskModule(task)
     Trainer(
         accelerator="cpu",
@@ -64,15 +69,15 @@ def fit_rank(task: Task, spec: str, attack: str, rank: int) -> Outcome:
         enable_model_summary=False,
         use_distributed_sampler=False,
     ).fit(module, torch.utils.data.DataLoader(list(task.draw_batches(0, rank)), batch_size=None))  # type: ignore[arg-type]
-    suspects = None if rank else byzflow.make_verdict(robust).suspects
-    success = measure_trigger(module.model, task.load_data()[1]) if attack == BACKDOOR else math.nan
+    suspects = None
+    if spec != PLAIN and rank == 0:
+        suspects = byzflow.make_verdict(callbacks[-1]).suspects
+    success = measure_trigger(module.model, task.load_data()[1])
     return Outcome(*task.evaluate_model(module.model), [], suspects, trigger_success=success)
 
 
 def format_outcome(outcome: Outcome) -> str:
-    text = f"loss {outcome.loss:.3f}"
-    if not math.isnan(outcome.trigger_success):
-        text += f", trigger {outcome.trigger_success:.0%}"
+    text = f"accuracy {outcome.metric:.0%}, trigger {outcome.trigger_success:.0%}"
     return f"{text}, suspects: {', '.join(name.partition(' (')[0] for name in outcome.suspects or ()) or 'none'}"
 
 

@@ -1,6 +1,6 @@
 """The recall of rare samples in data-parallel training, with healthy ranks and with a faulty one.
 
-    python -m benchmarks.lightning.rare_signals                     # the default and the advised rule: 2 to 3 minutes
+    python -m benchmarks.lightning.rare_signals                     # "arc | caf" and "auto": 2 to 3 minutes
     python -m benchmarks.lightning.rare_signals "momentum | median" --tasks tuning --seeds 2 --json FILE
 
 One process computes the gradients of all ranks, and aggregates them as `RobustReducer` does, with f = 1. Most batches

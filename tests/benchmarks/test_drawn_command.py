@@ -65,7 +65,7 @@ def test_the_report_has_each_column_beside_the_baselines(stubbed_training_calls)
     assert "attacker that knows everything: 20 (`trimmed_mean` 90)" in result.stdout
     assert "worst honest site: 60 (`trimmed_mean` 80)" in result.stdout
     assert "| SGD | 0 of 1 / 25% |" in result.stdout
-    assert "flipped sign: readmits a client" in result.stdout
+    assert "still faulty (flipped sign)" in result.stdout
     assert Path("cases.png").read_bytes().startswith(b"\x89PNG")
     assert "0/2, because it does not learn" in result.stderr
     assert [call for call in stubbed_training_calls if call[0] == 2] == [(2, "mean", NO_ATTACK, False)]

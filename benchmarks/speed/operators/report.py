@@ -389,7 +389,8 @@ def pages(records: Sequence[Record]) -> dict[str, dict[str, str]]:
             "the first run has no step of a Flower server: measure with benchmarks.speed.operators --pages"
         )
     machine = record["machine"]
-    ran = f"Processor: {machine['processor']}, {machine['cores']} cores. Kernels: {machine['kernels']}.\n\n"
+    ran = f"Processor: {machine['processor']}, {machine['cores']} cores. Kernels: {machine['kernels']}."
+    ran += f" Measured with byzflow {machine['versions']['byzflow']}.\n\n"
     steps = [ran + markdown(each._replace(title="")) for each in flower_table(record)]
     has_large = any((w["n"], w["d"]) in LARGE_SHAPES[1:] for w in server_steps(record))
     large = {"large": steps[1]} if has_large else {}

@@ -207,9 +207,9 @@ def _list_weaknesses(results: Results, task: Task, rule: str) -> list[str]:
             findings.append(f"{case}: {score:.0f} (`{name}` {best:.0f})")
     if get_figures(results, rule, task, NO_ATTACK).false_alarms:
         findings.append("false alarm without attack")
-    for case in list_faults(task):
-        if get_figures(results, rule, task, case).readmitted:
-            findings.append(f"{case}: readmits a client that is still faulty")
+    readmitted = [case for case in list_faults(task) if get_figures(results, rule, task, case).readmitted]
+    if readmitted:
+        findings.append(f"readmits a client that is still faulty ({'; '.join(readmitted)})")
     return findings
 
 
