@@ -91,26 +91,42 @@ def record_attacked_run(folder: Path) -> str:
     return audit.name
 
 
+def run_demo_cell(attack: str, aggregator: str) -> tuple[list[float], Any]:
+    """Train one cell of the table of `byzflow demo --f 2`. Return the test accuracies in percent, and the strategy."""
+    from byzflow_flower import LocalGrid
+    from byzflow_flower.cli.runs import Plan, silence_flower_log, use_one_thread
+    from byzflow_flower.digits.client_app import app
+    from byzflow_flower.digits.server_app import run_federation
+
+    plan = Plan((attack,), (aggregator,), f=2, rounds=25, clients=10, seed=0, features_default=True)
+    settings = plan.make_settings(attack, aggregator)
+    accuracies: list[float] = []
+    with silence_flower_log(), use_one_thread():
+        grid = LocalGrid(dict.fromkeys(range(plan.clients), app), run_config=settings.run_config())
+        strategy = run_federation(grid, settings, lambda accuracy: accuracies.append(100 * accuracy))
+    return accuracies, strategy
+
+
 def write_protection(folder: Path, file: Path) -> None:
-    """Draw the demo's app with and without `Robust`, while clients 0 and 1 reverse and enlarge their updates."""
-    from flwr.serverapp.strategy import FedAvg
+    """Draw three runs of `byzflow demo --f 2`. In two of them, clients 0 and 1 reverse and enlarge their updates."""
     from matplotlib.figure import Figure
 
     import byzflow
-    from byzflow_flower import Robust
 
+    attack = "sign_flip(scale=4)"
+    healthy = run_demo_cell("none", "mean")
+    protected = run_demo_cell(attack, "auto")
     figure = Figure(figsize=(8.4, 3.1), layout="constrained")
     curves, bars = figure.subplots(1, 2, width_ratios=(3, 2))
-    robust = Robust(FedAvg(fraction_evaluate=0.0))
-    for name, strategy, colour in (
-        ("Robust(FedAvg())", robust, ROBUST),
-        ("FedAvg()", FedAvg(fraction_evaluate=0.0), INK),
+    for name, (accuracies, _), colour, style in (
+        ("Robust(FedAvg())", protected, ROBUST, "-"),
+        ("FedAvg(), without attack", healthy, HONEST, ":"),
+        ("FedAvg()", run_demo_cell(attack, "mean"), INK, "-"),
     ):
-        accuracies = train_under_attack(strategy, 25)
-        curves.plot(accuracies, color=colour, linewidth=2.5)
-        label = f"{name}: {accuracies[-1]:.0f}%"
-        curves.text(25, max(accuracies[-5:]) + 4, label, color=colour, weight="bold", ha="right")
-    curves.set(title="Two of ten clients attack", xlabel="round", ylabel="test accuracy on digits, %", ylim=(0, 108))
+        curves.plot(accuracies, style, color=colour, linewidth=2.5, label=f"{name}: {accuracies[-1]:.0f}%")
+    curves.legend(loc="center right", frameon=False, labelcolor="linecolor", prop={"weight": "bold"})
+    curves.set(title="Two of ten clients attack", xlabel="round", ylabel="test accuracy on digits, %", ylim=(0, 100))
+    _, robust = protected
     weights = [sum(audit.weights[node] for audit in robust.audit) for node in range(10)]
     shares = [100 * weight / sum(weights) for weight in weights]  # the weights of a lengthened step exceed 1
     bars.bar(range(10), shares, color=HONEST)

@@ -252,7 +252,10 @@ def format_arguments(names: str, linked: bool) -> Iterator[str]:
     if missing := [name for name in arguments if name not in texts]:
         raise ValueError(f"{things[0].__name__} does not describe {', '.join(missing)}: add each under Parameters")
     yield format_signature(things[0])
-    yield "\n".join(f"* `{name}`: {_make_sentence(texts[name])}" for name in arguments)
+    names_by_text = defaultdict(list)
+    for name in arguments:
+        names_by_text[_make_sentence(texts[name])].append(f"`{name}`")
+    yield "\n".join(f"* {', '.join(names)}: {text}" for text, names in names_by_text.items())
 
 
 def format_run_config(names: str, linked: bool) -> Iterator[str]:

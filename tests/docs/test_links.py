@@ -16,12 +16,11 @@ import pytest
 
 from tests.docs.manual import read_table_of_contents
 from tests.docs.pages import ROOT
-from tests.released.archives import PAGES, extract_archive
 
 FENCED = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r'\]\(([^)\s]+)[^)]*\)|\b(?:src|href)="([^"]+)"|^\[[^\]^]+\]: +(\S+)', re.MULTILINE)
-MOVED_PAGE = "---\norphan: true\n"
-"""The start of a released page that only links to the new place of its text."""
+PAGES_IN_MESSAGES = {"gossip", "gossip_reference", "index", "verdict"}
+"""The pages that a message of a release names, so that its users look for them."""
 
 
 @cache
@@ -74,8 +73,7 @@ def test_the_first_page_links_to_each_page_in_the_order_of_the_contents() -> Non
     _, _, lists = (ROOT / "docs" / "index.md").read_text(encoding="utf-8").partition("## Guide")
     linked = re.findall(r"\]\((\w+)\.md\)", lists)
     assert linked == contents
-    pages = (ROOT / "docs").glob("*.md")
-    listed = [page.stem for page in pages if not page.read_text(encoding="utf-8").startswith(MOVED_PAGE)]
+    listed = [page.stem for page in (ROOT / "docs").glob("*.md")]
     assert sorted([*contents, "index"]) == sorted(listed)
 
 
@@ -85,16 +83,8 @@ def test_each_page_of_the_guide_ends_with_a_link_to_the_next() -> None:
         assert f"]({following}.md)" in text.rstrip().rpartition("\n\n")[2], name
 
 
-@pytest.mark.medium
-def test_the_pages_and_anchors_of_a_release_still_exist(tmp_path: Path) -> None:
-    """Bookmarks and other sites link to them. A moved section leaves its anchor beside a link to its new place."""
-    archives = list((ROOT / "tests" / "data" / "released").glob(f"*/{PAGES}"))
-    assert archives
-    for archive in archives:
-        extract_archive(archive, tmp_path / archive.parent.name)
-    lost = []
-    for released in tmp_path.glob("*/docs/*.md"):
-        page = ROOT / "docs" / released.name
-        anchors = list_anchors(page) | set(re.findall(r'<a id="([^"]+)">', page.read_text(encoding="utf-8")))
-        lost += [f"{page.name}#{anchor}" for anchor in list_anchors(released) - anchors]
-    assert not lost
+def test_the_pages_that_messages_name_exist() -> None:
+    files = [file for top in ("byzflow", "plugins", "strategies") for file in (ROOT / top).rglob("*.py")]
+    named = {name for file in files for name in re.findall(r"\bdocs/(\w+)\.md", file.read_text(encoding="utf-8"))}
+    assert not named - PAGES_IN_MESSAGES, "add these pages to PAGES_IN_MESSAGES"
+    assert not PAGES_IN_MESSAGES - {page.stem for page in (ROOT / "docs").glob("*.md")}

@@ -27,10 +27,10 @@ def test_the_trainer_has_the_callback_and_enough_ranks(readme_namespace) -> None
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("index", [0, 3])
+@pytest.mark.parametrize("index", [0, 1])
 def test_three_lines_of_code_withstand_two_malicious_clients(readme_namespace, index) -> None:
     exec(find_code_blocks(README, "python")[index].text, readme_namespace)
-    assert [sum(map(bool, block.text.splitlines())) for block in find_code_blocks(README, "python")] == [3, 3, 6, 3]
+    assert [sum(map(bool, block.text.splitlines())) for block in find_code_blocks(README, "python")] == [3, 3, 3, 6]
     result = readme_namespace["strategy"].start(
         grid=readme_namespace["grid"], initial_arrays=readme_namespace["arrays"], num_rounds=3
     )
@@ -43,7 +43,15 @@ def test_three_lines_of_code_withstand_two_malicious_clients(readme_namespace, i
 def test_the_commands_are_there() -> None:
     targets = re.findall(r"^([a-z-]+):.*## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
     readme_targets = re.findall(r"make ([a-z-]+)", README)
-    assert {"demo", "test"} <= set(readme_targets) <= set(targets)
+    assert {"test"} <= set(readme_targets) <= set(targets)
+
+
+def test_the_lightning_table_has_the_measured_figures() -> None:
+    results = (ROOT / "benchmarks" / "results" / "lightning.md").read_text()
+    measured = re.findall(r"accuracy (\d+)%, trigger (\d+)%", results)
+    for title, cells in ("plain DDP", measured[0::3]), ("`RobustDDP()`", measured[2::3]):
+        accuracies, successes = zip(*cells, strict=True)
+        assert f"| {title} | {' | '.join(accuracies)} ({successes[-1]}) |" in README
 
 
 def test_links_lead_somewhere() -> None:

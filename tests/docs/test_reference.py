@@ -25,6 +25,13 @@ import reference_pages
 import reference_tables
 
 OPERATORS = reference_tables.list_operators()
+ENTRY_POINTS = {
+    "Robust": "byzflow_flower.Robust",
+    "RobustServer": "byzflow.RobustServer",
+    "RobustDDP": "byzflow_lightning.RobustDDP",
+    "GossipPeer": "byzflow.GossipPeer",
+    "RobustGossip": "byzflow_lightning.RobustGossip",
+}
 
 
 def read_page(name: str) -> str:
@@ -55,18 +62,30 @@ def test_other_packages_change_no_page(tmp_path: Path, monkeypatch: pytest.Monke
     assert list(map(reference_tables.fill_parts, pages)) == before
 
 
-@pytest.mark.parametrize("name", ["byzflow_flower.Robust", "byzflow_lightning.RobustDDP"])
+@pytest.mark.parametrize("name", ENTRY_POINTS.values())
 def test_the_committed_page_shows_each_argument(name: str) -> None:
     definition = reference_tables.resolve_name(name)
     section = read_page("api").partition(f"### Arguments of {definition.__name__}\n")[2].partition("\n#")[0]
     parameters = inspect.signature(definition).parameters
-    assert re.findall(r"^\* `(\w+)`: \S+ ", section, re.MULTILINE) == list(parameters)
+    described = " ".join(re.findall(r"^\* (`.*?`): \S+ ", section, re.MULTILINE))
+    assert sorted(re.findall(r"\w+", described)) == sorted(parameters)
     defaults = [
         f"{parameter.name}={parameter.default!r}"
         for parameter in parameters.values()
         if parameter.default is not parameter.empty
     ]
     assert [default for default in defaults if default not in section] == []
+
+
+def test_the_table_of_options_agrees_with_the_signatures() -> None:
+    section = read_page("api").partition("## Options of each entry point")[2].partition("\n## ")[0]
+    lines = [line.split("|")[2:-1] for line in section.splitlines() if line.startswith("| ")]
+    header, *rows = [[set(re.findall(r"`(\w+)`", cell)) for cell in line] for line in lines]
+    assert set().union(*header) == set(ENTRY_POINTS)
+    for column, names in enumerate(header):
+        for name in names:
+            parameters = inspect.signature(reference_tables.resolve_name(ENTRY_POINTS[name])).parameters.keys()
+            assert [parameters & set().union(*row) for row in rows] == [row[column] for row in rows], name
 
 
 def test_an_argument_without_a_text_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,7 +115,7 @@ def test_an_argument_without_a_text_is_an_error(monkeypatch: pytest.MonkeyPatch)
         list(reference_tables.format_arguments("outer", linked=False))
     assert list(reference_tables.format_arguments("outer inner", linked=False)) == [
         "```text\nouter(a, *, b=1, c=read_page)\n```",
-        "* `a`: one line, and another.\n* `b`: passed on.\n* `c`: passed on.",
+        "* `a`: one line, and another.\n* `b`, `c`: passed on.",
     ]
 
 
