@@ -266,7 +266,7 @@ def test_the_plain_mean_tells_once_that_it_reports_means(strategy, choice, warni
     result = run_app(app, 2, "mean", strategy_metrics=choice)[0]["evaluate"]
     loss = result["loss"] if strategy is FedAvg else result[0]
     assert loss == pytest.approx(0.82 if choice == "median" else np.mean(ACCURACIES))
-    assert caplog.text.count('"median" for the medians') == warnings
+    assert caplog.text.count('Pass strategy_metrics="own"') == warnings
 
 
 def test_the_plain_mean_is_silent_where_means_equal_medians(caplog):

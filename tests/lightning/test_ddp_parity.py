@@ -15,7 +15,7 @@ from tests.tiers import weekly_case, weekly_except
 
 pytestmark = pytest.mark.slow
 
-TYPICAL = {"ddp": TYPICAL_PROGRAMS, "fsdp": ("accumulation", "clip norm")}
+TYPICAL = {"ddp": TYPICAL_PROGRAMS, "fsdp": ("accumulation", "clip norm", "logged torchmetrics")}
 PARITY_CASES = weekly_except(
     [(kind, name) for kind in TYPICAL for name in list_programs(kind)],
     [(kind, name) for kind in TYPICAL for name in TYPICAL[kind]],

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Any
 
@@ -61,12 +61,12 @@ def _cut_ranges(ranges: Sequence[tuple[int, int]], first: int, count: int) -> It
         first -= length
 
 
-def list_fsdp_chunks(module: nn.Module, name: str, units: Sequence[nn.Module], n: int) -> list[tuple[str, int]]:
+def list_fsdp_chunks(module: nn.Module, name: str, unit_ids: Container[int], n: int) -> list[tuple[str, int]]:
     """Return the name and the shard's size of each parameter that `fully_shard` reduces with a module, in its order."""
     chunks = []
     for child_name, child in module.named_children():
-        if child not in units:
-            chunks += list_fsdp_chunks(child, f"{name}.{child_name}".lstrip("."), units, n)
+        if id(child) not in unit_ids:
+            chunks += list_fsdp_chunks(child, f"{name}.{child_name}".lstrip("."), unit_ids, n)
     for parameter_name, p in module.named_parameters(name, recurse=False):
         if p.requires_grad and p.ndim:
             chunks.append((parameter_name, -(-len(p) // n) * math.prod(p.shape[1:])))

@@ -80,9 +80,10 @@ class ShardReducer:
         self._mark_unusable, self._on_backward = own.mark_unusable, on_backward
         is_shared = f > 0  # FSDP leaves each rank its own buffers
         self.buffers = BufferAgreement(self.model, f, self.group, is_shared, rule=buffer_rule)
+        unit_ids = set(map(id, self._fsdp2_modules))  # `==` on a metric of torchmetrics is always true
         for name, module in self.model.named_modules():
-            if module in self._fsdp2_modules:
-                chunks = list_fsdp_chunks(module, name, self._fsdp2_modules, self.group.size())
+            if id(module) in unit_ids:
+                chunks = list_fsdp_chunks(module, name, unit_ids, self.group.size())
                 module.set_custom_reduce_scatter(ModuleReduction(self, name, chunks))
         for module in self._fsdp1_modules:
             try:
