@@ -51,7 +51,7 @@ class Host(NamedTuple):
 
 
 def set_host(peer: GossipPeer, host: Host) -> None:
-    peer._host = host
+    peer._loop_host = host
 
 
 class _Round:
@@ -115,7 +115,7 @@ class GossipPeer:
     _first_buffers = "whole"
     _compression: str | None = None
     _finished_mixes = 0
-    _host = Host()
+    _loop_host = Host()
     round = _Round()
 
     def __init__(
@@ -183,8 +183,8 @@ class GossipPeer:
         is_gossip_rule = self._mixer.operator.starts_from_own
         self._log = PeerLog(self._file, advises_sizes=clips_large_peers, checks_mixing=is_gossip_rule)
         self.finished = False
-        peer.notices.planned_mixes = self._host.planned_mixes
-        self._thread = _NetworkThread(peer, self._host.check_signal)
+        peer.notices.planned_mixes = self._loop_host.planned_mixes
+        self._thread = _NetworkThread(peer, self._loop_host.check_signal)
         try:
             self._thread.open()
             self._thread.call(peer.join(self._module, self._first_buffers))

@@ -329,6 +329,18 @@ def test_a_subclass_keeps_its_own_attribute_round():
     assert run_sites(run_site, 3) == [10] * 3
 
 
+def test_a_subclass_keeps_its_own_host_name():
+    class Named(GossipPeer):
+        _host = "Leeds"
+
+    def run_site(peers, index):
+        with Named(nn.Linear(2, 2), peers, index, timeout=WAIT_S) as peer:
+            peer.mix()
+        return peer.round
+
+    assert run_sites(run_site, 3) == [1] * 3
+
+
 @pytest.mark.parametrize("count", [2, 3])
 def test_masks_and_indices_that_differ_little_come_from_one_peer(count):
     models = [nn.Linear(2, 2) for _ in range(count)]
