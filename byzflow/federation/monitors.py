@@ -16,7 +16,8 @@ from threading import Event, Thread
 from typing import Any, Literal, NamedTuple, Self
 
 from byzflow.errors import CutShort, SpecError, format_error, suggest_names
-from byzflow.federation.round_report import TRAFFIC, RoundReport, flatten_report
+from byzflow.federation.round_report import RoundReport, flatten_report
+from byzflow.peers.links import TRAFFIC
 
 log = getLogger("byzflow")
 MAX_QUEUED_ROUNDS = 50_000

@@ -11,10 +11,11 @@ from typing import Any
 
 from byzflow.aggregation import kept_checkpoints, suspects
 from byzflow.aggregation import state as memory
+from byzflow.aggregation.round_runner import node_sort_key
 from byzflow.common.output_files import copy_mode, replace_file
 from byzflow.errors import NotWritten
 from byzflow.federation.processes.deployment import Deployment
-from byzflow.federation.round_report import RoundReport, node_sort_key
+from byzflow.federation.round_report import RoundReport
 from byzflow.federation.runtime.checkpoint import OUTDATED_MODEL
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.verdicts.rounds import convert_report, name_node

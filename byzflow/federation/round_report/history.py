@@ -1,0 +1,40 @@
+"""The reports of a whole run, and its verdict."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from byzflow.federation.round_report.record import RoundReport
+from byzflow.verdicts.rounds import convert_report
+from byzflow.verdicts.verdict import Verdict, judge_rounds
+
+
+class History(list[RoundReport]):
+    """The reports of all rounds, oldest first."""
+
+    _restored_rounds = 0
+    _kept_round: int | None = None
+
+    def metric(self, name: str) -> list[float]:
+        """Return the values of a metric, for the rounds that have it."""
+        return [report.metrics[name] for report in self if name in report.metrics]
+
+    def __verdict__(self) -> Verdict | None:
+        rounds, start = [convert_report(vars(report)) for report in self], self._restored_rounds
+        return judge_rounds(rounds[start:], rounds[:start], self._kept_round) if rounds[start:] else None
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        attributes = dict(state)
+        self.extend(attributes.pop("rounds", ()))  # in the first release, a history held its list
+        vars(self).update(attributes)
+
+
+def record_kept_round(history: History, number: int | None) -> None:
+    """Let the verdict judge the model of this round, counted from 1, which the model's file holds."""
+    history._kept_round = number
+
+
+def restore_history(history: History, reports: Sequence[RoundReport]) -> None:
+    """Fill a history with the reports of a checkpoint. They have their metrics, but no evidence about nodes."""
+    history[:], history._restored_rounds = reports, len(reports)
