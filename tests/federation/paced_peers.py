@@ -8,7 +8,8 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
 
-from byzflow.federation.processes.peer_process import Peer
+from byzflow.federation.processes.node_process import NodeProcess
+from byzflow.federation.processes.process_roles import make_process
 from tests.federation.remote_runs import make_deployment_from_settings, make_gossip_settings, wait_until
 
 
@@ -33,7 +34,7 @@ class PacedPeers:
         self._gates: dict[int, asyncio.Future[None]] = {}
         self.is_paced = True
         self.nodes: dict[int, Any] = {}
-        self.peers: dict[int, Peer] = {}
+        self.peers: dict[int, NodeProcess] = {}
         self.runs: dict[int, asyncio.Task[Any]] = {}
 
     def _make_paced_node(self, id: Any) -> Any:
@@ -54,7 +55,7 @@ class PacedPeers:
         checkpoint = replace(self._deployment.checkpoint, resume=resume)
         for id in ids:
             opened = asyncio.Event()
-            self.peers[id] = Peer(replace(self._deployment, checkpoint=checkpoint), id, on_open=opened.set)
+            self.peers[id] = make_process(replace(self._deployment, checkpoint=checkpoint), id, on_open=opened.set)
             self.runs[id] = asyncio.create_task(self.peers[id].run())
             await wait_until(lambda: opened.is_set() or self.runs[id].done())  # noqa: B023
         await wait_until(lambda: all(len(peer.network.lines) == len(self.peers) - 1 for peer in self.peers.values()))

@@ -16,7 +16,7 @@ import torch
 
 from byzflow.actors.mailbox import Message
 from byzflow.errors import ActorError
-from byzflow.federation.processes.peer_process import Peer
+from byzflow.federation.processes.node_process import NodeProcess
 from byzflow.peers.network.latest import LatestInbox
 from byzflow.peers.network.tcp import _Connection
 from byzflow.transport.link import Frame
@@ -158,7 +158,7 @@ def test_the_fastest_peer_attacks_and_is_the_only_suspect() -> None:
 
 @pytest.mark.slow
 def test_a_peer_behind_a_slow_link_is_not_suspect() -> None:
-    def delay_messages(peer: Peer) -> None:
+    def delay_messages(peer: NodeProcess) -> None:
         queues: defaultdict[Any, deque[Message]] = defaultdict(deque)
 
         def receive_with_delay(message: Message) -> None:

@@ -1,6 +1,6 @@
 """The server of a federation whose nodes are processes, and the choice of a node's role.
 
-Each process runs a `Server`, a `Worker` or a `Peer`:
+Each process runs a `Server`, a `Worker`, a `Peer` or an `AsyncPeer`:
 
     outcome = await make_process(deployment, 3).run()
 """
@@ -21,6 +21,7 @@ from byzflow.aggregation import state as memory
 from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.common.metric_names import format_recalls
 from byzflow.errors import CheckpointError, CutShort, FederationError
+from byzflow.federation.processes.async_peer import AsyncPeer
 from byzflow.federation.processes.buffers import BUFFERS, Claims, SharedBuffers, warn_of_untrained_buffers
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.description_agreement import PeerAgreement, ServerAgreement, WorkerAgreement
@@ -66,6 +67,8 @@ def make_process(deployment: Deployment, id: NodeId, **options: Any) -> NodeProc
     if deployment.pending is not None:
         agreement = PeerAgreement if centre is None else ServerAgreement if id == centre else WorkerAgreement
         return agreement(deployment, id, make_process, **options)
+    if centre is None and deployment.staleness:
+        return AsyncPeer(deployment, id, **options)
     role = Peer if centre is None else Server if id == centre else Worker
     return role(deployment, id, **options)
 
