@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import weakref
 from collections import namedtuple
+from copy import deepcopy
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
@@ -37,6 +38,13 @@ from tests.tiers import weekly_except
 
 def make_honest_workers(n: int = 4) -> VirtualWorkers:
     return VirtualWorkers(n, aggregator="mean", momentum=0)
+
+
+def read_momenta(workers: VirtualWorkers) -> dict[str, Tensor]:
+    """Return the momenta that a checkpoint would hold: a (workers, ...) tensor for each parameter."""
+    (rank,) = workers.state_dict()["ranks"]
+    assert rank["momenta"]
+    return dict(rank["momenta"])
 
 
 class TiedWeightsNet(nn.Module):
@@ -160,7 +168,7 @@ def test_a_model_in_bf16_keeps_momenta_in_float32() -> None:
     module = make_module()
     fit_module(module, make_loader(), workers, precision="bf16-true")
     assert module.net[0].weight.dtype == torch.bfloat16
-    assert {rows.dtype for rows in workers._momenta.rows.values()} == {torch.float32}
+    assert {rows.dtype for rows in read_momenta(workers).values()} == {torch.float32}
 
 
 def test_momentum_is_each_workers_own() -> None:
@@ -180,7 +188,7 @@ def test_momentum_is_each_workers_own() -> None:
     second = [0.5 * first[0] + 0.5 * gradients[2], 0.5 * first[1] + 0.5 * gradients[3]]
     moved = (sum(first) + sum(second)) / 2
     torch.testing.assert_close(module.net.weight[0], start[0] - moved)
-    torch.testing.assert_close(workers._momenta.rows["net.weight"][:, 0], torch.stack(second))
+    torch.testing.assert_close(read_momenta(workers)["net.weight"][:, 0], torch.stack(second))
 
 
 @pytest.mark.medium
@@ -239,10 +247,13 @@ def test_rejected_workers_are_named_and_logged() -> None:
 def test_an_honest_worker_whose_gradient_breaks_is_left_out_and_keeps_its_momentum() -> None:
     workers = VirtualWorkers(4, 1, None, "trimmed_mean")
     calls = 0
+    momenta_before: dict[str, Tensor] = {}
 
     def compute_loss_with_late_failures(module: Any, batch: Any, batch_idx: int) -> Tensor | None:
         nonlocal calls
         calls += 1
+        if calls == 17:  # the last step begins
+            momenta_before.update(deepcopy(read_momenta(workers)))
         loss = functional.cross_entropy(module.net(batch[0]), batch[1])
         return {19: loss * torch.nan, 20: None}.get(calls, loss)  # the third and the fourth of the last step
 
@@ -252,8 +263,9 @@ def test_an_honest_worker_whose_gradient_breaks_is_left_out_and_keeps_its_moment
     assert workers.aggregation is not None
     assert workers.aggregation.rejected == (2, 3)
     assert calls == 20
-    assert all(bool(torch.isfinite(rows).all()) for rows in workers._momenta.rows.values())
-    assert all(bool((rows[2] != 0).any()) for rows in workers._momenta.rows.values())
+    for name, rows in read_momenta(workers).items():
+        is_kept = [torch.equal(row, before) for row, before in zip(rows, momenta_before[name], strict=True)]
+        assert is_kept == [False, False, True, True]
     assert all(bool(torch.isfinite(tensor).all()) for tensor in module.parameters())
 
 
@@ -301,12 +313,14 @@ def test_attacks_that_start_from_the_attackers_own_rows(attack: str) -> None:
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("f", [0, 2])
-def test_no_attack_or_nobody_to_attack(f: int) -> None:
+@pytest.mark.parametrize(("f", "attack"), [(0, "ipm"), (2, None)])
+def test_all_workers_are_honest_without_attackers_or_without_an_attack(f: int, attack: str | None) -> None:
     modules = [make_module(), make_module()]
-    fit_module(modules[0], make_loader(), VirtualWorkers(6, f, "ipm" if not f else None, "trimmed_mean"))
-    fit_module(modules[1], make_loader(), VirtualWorkers(6, f, None, "trimmed_mean"))
-    assert measure_weight_gap(*modules) == 0
+    workers = VirtualWorkers(6, f, attack, "mean", momentum=0)
+    trainer = fit_module(modules[0], make_loader(), workers, log_every_n_steps=1)
+    fit_module(modules[1], make_loader())
+    assert measure_weight_gap(*modules) < 1e-6
+    assert trainer.progress_bar_metrics["byzantine_weight"] == 0
 
 
 @pytest.mark.medium
@@ -321,7 +335,7 @@ def test_unfrozen_layers_begin_with_no_momentum() -> None:
     before = module.net[0].weight.clone()
     workers = VirtualWorkers(6, 1, "gaussian", "centered_clipping(tau=1)")
     fit_module(module, make_loader(), UnfreezingCallback(), workers)
-    assert set(workers._momenta.rows) == {"net.0.weight", "net.0.bias", "net.2.weight", "net.2.bias"}
+    assert set(read_momenta(workers)) == {"net.0.weight", "net.0.bias", "net.2.weight", "net.2.bias"}
     assert not torch.equal(module.net[0].weight, before)
 
 
@@ -570,7 +584,7 @@ def test_a_resumed_run_is_the_same_bit_by_bit(package: str, rule: str, attack: s
     torch.load(tmp_path / "half.ckpt", weights_only=True)
     resumed, _, resumed_workers = fit_under_attack(4, tmp_path / "half.ckpt")
     assert measure_weight_gap(uninterrupted, resumed) == 0
-    assert all(torch.equal(rows, resumed_workers._momenta.rows[name]) for name, rows in workers._momenta.rows.items())
+    torch.testing.assert_close(read_momenta(resumed_workers), read_momenta(workers), rtol=0, atol=0)
     fresh, _, _ = fit_under_attack(2)
     assert measure_weight_gap(uninterrupted, fresh) > 0
 
@@ -600,10 +614,11 @@ def test_a_second_fit_begins_anew() -> None:
 
 def test_states_of_the_first_format_are_read() -> None:
     """They called the aggregator "operator", and those of `RobustDDP` were the callback's."""
-    workers = VirtualWorkers(4, 1, "sign_flip", "momentum | median")
-    workers.load_state_dict({"n": 4, "momentum": 0.9, "ranks": [{"momenta": {}, "operator": {"momentum": []}}]})
-    workers._restore_rank_state(0, 1)
-    assert workers._attack_step.state == {"aggregator": {"momentum": []}}
+    workers, memory = VirtualWorkers(4, 1, "sign_flip", "momentum | median"), {"momentum": []}
+    workers.load_state_dict({"n": 4, "momentum": 0.9, "ranks": [{"momenta": {}, "operator": memory}]})
+    module = make_module()
+    workers.on_fit_start(fit_module(module, make_loader(), max_steps=1), module)
+    assert workers.state_dict()["ranks"][0]["aggregator"] == memory
     ranks, memories = RobustDDP("momentum | mean"), [{"momentum": [torch.zeros(4), torch.ones(4)]}]
     ranks.load_state_dict({"operator": "momentum | mean", "memories": memories, "times_left_out": {}})
     assert ranks.reducer.state_dict()["memories"] == memories

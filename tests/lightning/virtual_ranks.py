@@ -98,12 +98,13 @@ def run_scenarios(folder: Path) -> dict[str, Any]:
     with silence_lightning():
         half.save_checkpoint(folder / "half.ckpt")
     resumed, _ = fit_with_workers(resumed_workers, adam=True, max_epochs=4, ckpt_path=folder / "half.ckpt")
-    rows = uninterrupted_workers._momenta.rows
+    rows, resumed_rows = (
+        workers.state_dict()["ranks"][dist.get_rank()]["momenta"]
+        for workers in (uninterrupted_workers, resumed_workers)
+    )
     reports["resume"] = {
         "off": measure_weight_gap(straight, resumed),
-        "momenta off": max(
-            float((rows[name] - momentum).abs().max()) for name, momentum in resumed_workers._momenta.rows.items()
-        ),
+        "momenta off": max(float((rows[name] - momentum).abs().max()) for name, momentum in resumed_rows.items()),
         "apart": measure_replica_gap(resumed),
     }
 
