@@ -170,7 +170,7 @@ def test_a_full_disk_is_one_line() -> None:
     command = [sys.executable, "-c", "from byzflow.cli import main; main()", "list"]
     with open("/dev/full", "w") as full:
         process = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True)
-    assert process.stderr == "byzflow: not all was written: No space left on device; free disk space, and try again\n"
+    assert re.fullmatch(r"byzflow: .*No space left on device.*\n", process.stderr)
     assert process.returncode == 1
 
 

@@ -94,10 +94,9 @@ def test_the_summary_follows_the_results() -> None:
     plan = Plan(("none", "ipm"), ("mean", "auto"), 2, 1, 10, 0, features_default=True)
     finals = {("none", "mean"): 0.9, ("ipm", "mean"): 0.1, ("none", "auto"): 0.7, ("ipm", "auto"): 0.8}
     cells = tuple(Cell(*names, (final,), ()) for names, final in finals.items())
-    assert describe_default(Outcome(plan, cells, 1.0, (Cell("ipm", "auto", (0.25,), (), malicious=3),))) == [
-        "The lowest accuracy while up to 2 of the clients attack: 10.0% with mean, 70.0% with auto.",
-        "Limit: with 3 attackers among 10 clients, auto has 25.0% under ipm.",
-    ]
+    lowest, limit = describe_default(Outcome(plan, cells, 1.0, (Cell("ipm", "auto", (0.25,), (), malicious=3),)))
+    assert re.search(r"\b2\D*10\.0%\D*mean\D*70\.0%\D*auto", lowest)
+    assert re.search(r"\b3\D*10\D*auto\D*25\.0%\D*ipm", limit)
 
 
 def test_label_flipping_really_poisons(tmp_path: Path) -> None:

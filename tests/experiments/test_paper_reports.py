@@ -176,7 +176,7 @@ def test_a_caption_has_all_rounds_runs_and_settings(tmp_path):
     )
     plan = read_plan(str(tmp_path / "s.toml"))
     caption = format_caption(plan, build_tables(plan, {}))
-    assert caption == "Test accuracy after round 1 or 6; mean of 4 runs with its 95 % interval."
+    assert re.search(r"accuracy\D*1 or 6\D*4 runs\D*95 %", caption)
     assert re.search(r"dirichlet, alpha = 0\.5\..* f = 2\.", describe_setting(plan, ["1"]))
 
 

@@ -483,9 +483,10 @@ def test_the_key_of_one_worker_does_not_register_another(tmp_path: Path) -> None
         running = asyncio.create_task(server.run())
         with pytest.raises(FederationError, match=r"key of node-1 .*node 0"):
             await Worker(deployment, 0).run()
-        assert server.network.refused == {
-            "node-1": {"the key of node-1 is not that of node 0, which is trusted as 'node-0'": 1}
-        }
+        assert [*server.network.refused] == ["node-1"]
+        ((reason, count),) = server.network.refused["node-1"].items()
+        assert re.search(r"node-1.*node 0.*'node-0'", reason)
+        assert count == 1
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
 

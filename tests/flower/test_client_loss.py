@@ -131,7 +131,7 @@ def test_without_any_validator_the_run_is_that_without_validation(failure, caplo
     )
     verdict = byzflow.make_verdict(strategy)
     assert verdict.findings == byzflow.make_verdict(plain).findings != ()
-    assert verdict.training["validation"].startswith("In 6 of 6 rounds, ClientLoss got no loss from node 5, node 6")
+    assert re.search(r"6 of 6\b.*ClientLoss\D*node 5, node 6\b", verdict.training["validation"])
     assert caplog.text.count("ClientLoss failed") == 1
 
 

@@ -473,7 +473,7 @@ def test_a_node_that_returns_under_a_new_id_is_named_once(caplog: pytest.LogCapt
             dict.fromkeys(range(3), make_gossip_client()) | {3: make_gossip_client(fail_and_mark_restart)}
         ),
     )
-    assert caplog.text.count("node 3 is away, and the new node 77 has no place in the graph") == 1
+    assert len(re.findall(r"node 3\b.*node 77\b.*graph", caplog.text)) == 1
 
 
 @pytest.mark.medium

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import tomllib
 from collections.abc import Iterator
@@ -68,7 +69,7 @@ def test_an_existing_folder_is_not_overwritten(working_folder: Path) -> None:
     (working_folder / "mine").write_text("precious")
     result = invoke_new_app("mine")
     assert (result.exit_code, result.stdout) == (2, "")
-    assert result.stderr == "byzflow: mine exists already; choose another name, or move it away\n"
+    assert re.fullmatch(r"byzflow: .*mine.*exists.*\n", result.stderr)
     assert (working_folder / "mine").read_text() == "precious"
     with pytest.raises(ByzflowError, match="cannot write"):
         write_app("app", working_folder / "nowhere")

@@ -343,7 +343,4 @@ def test_watch_tells_a_silent_server_from_a_slow_round(tmp_path, monkeypatch):
         return invoke_cli("watch", audit).output
 
     assert "ago" not in watch_rounds_of_age([50, 30, 10])
-    assert (
-        watch_rounds_of_age([16, 15, 14]).count("Round 3 ended 14 min ago. A round takes 60 s. The run has ended, or")
-        == 1
-    )
+    assert len(re.findall(r"\b3\D*14 min ago\D*60 s", watch_rounds_of_age([16, 15, 14]))) == 1

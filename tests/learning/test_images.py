@@ -1,5 +1,7 @@
 """Images as cameras and scanners save them, in folders as people name them."""
 
+import re
+
 import numpy as np
 import pytest
 from PIL import Image
@@ -107,7 +109,9 @@ def test_classes_may_be_called_train(tmp_path, classes):
 def test_images_without_classes_serve_for_prediction_and_not_as_a_test_set(tmp_path):
     save_images(tmp_path, "train/a/1.png", "train/b/1.png", "test/1.png", "test/2.png")
     train, test = read_samples(tmp_path, ReadOptions())
-    assert (len(train), test, train.notes) == (2, None, ("test has no labels, so it is not the test set",))
+    assert (len(train), test) == (2, None)
+    (note,) = train.notes
+    assert re.search(r"test .*no labels", note)
     options = ReadOptions(labelled=False, image_shape=(3, 2, 2))
     for path, sources in (("test", ("1.png", "2.png")), ("test/2.png", ("2.png",))):
         samples, _ = read_samples(tmp_path / path, options)

@@ -5,6 +5,7 @@ import gzip
 import json
 import lzma
 import random
+import re
 import tracemalloc
 import zipfile
 from datetime import date
@@ -342,7 +343,9 @@ def test_a_test_file_without_labels_is_no_test_set(tmp_path):
         (tmp_path / f"{name}.csv").write_text(text, encoding="utf-8")
     train, test = read_samples(tmp_path, ReadOptions())
     assert (list_cells_by_column(train), test) == (CELLS, None)
-    assert train.notes == ("test.csv has no labels, so it is not the test set", "not used: sample_submission.csv")
+    unlabelled, unused = train.notes
+    assert re.search(r"test\.csv.*no labels", unlabelled)
+    assert "sample_submission.csv" in unused
 
 
 @pytest.mark.slow

@@ -239,7 +239,8 @@ def measure_excluded_rank_gaps():
         reducer.attach(model, host == "overlap")
         sharded.compute_loss(model, sharded.make_batch(0)).backward()
         gaps[host] = float((sharded.gather_full_gradient(model) - expected).abs().max())
-    return {"gaps": gaps, "file": Path("excluded.jsonl").exists(), "verdict": str(reducer.__verdict__())}
+    verdict = reducer.__verdict__()  # None on all ranks but the first
+    return {"gaps": gaps, "file": Path("excluded.jsonl").exists(), "verdict": verdict and verdict.as_dict()}
 
 
 def collect_refusals():

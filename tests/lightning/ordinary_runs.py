@@ -111,8 +111,8 @@ def capture_log_records():
 
 def capture_healthy_log():
     with capture_log_records() as records:
-        fit_on_ranks(build_seeded(NetWithMetrics), {}, {"max_epochs": 3}, RobustDDP("auto", f=1))
-    return [[record.levelname, record.getMessage()] for record in records]
+        verdict = fit_and_get_verdict(build_seeded(NetWithMetrics), RobustDDP("auto", f=1), max_epochs=3)
+    return {"records": [[record.levelname, record.getMessage()] for record in records], "verdict": verdict}
 
 
 class NetWithRequeueSignal(NetWithMetrics):

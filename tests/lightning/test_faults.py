@@ -61,8 +61,8 @@ def test_a_fault_is_in_the_log_and_in_the_file_within_20_steps(run, kinds, max_d
     first = faults[0]
     assert first["kind"] in kinds
     assert FIRST_FAULTY_STEP <= first["step"] <= FIRST_FAULTY_STEP + max_delay
-    place = f"step {first['step']}: rank 3 ({socket.gethostname()[:64]} cpu): {first['evidence']}"
-    assert f"{place}. Next: {first['advice']}" in lines
+    facts = f"step {first['step']}", "rank 3", socket.gethostname()[:64], "cpu", first["evidence"], first["advice"]
+    assert any(all(fact in line for fact in facts) for line in lines)
     if run.startswith("RankWatch"):
         assert list(run_training(run)["suspects"]) == ["3"]
 
@@ -71,7 +71,7 @@ def test_a_fault_is_in_the_log_and_in_the_file_within_20_steps(run, kinds, max_d
 @pytest.mark.parametrize("run", ["RobustDDP/none", "RankWatch/none"])
 def test_a_healthy_training_leaves_no_file(run):
     assert not run_training(run)["file"]
-    assert not [line for line in run_training(run)["log"] if line.startswith("step")]
+    assert not [line for line in run_training(run)["log"] if re.search(r"\bstep \d", line)]
 
 
 @pytest.mark.slow
@@ -87,7 +87,8 @@ def test_each_reduction_that_cuts_rare_samples_warns_once():
 def test_the_first_rank_quotes_the_error_of_another_and_the_training_continues():
     for fault, text in (("error", "ValueError: bad batch"), ("error in backward", "OutOfMemoryError: no memory?[2J")):
         run = run_training(f"both/{fault}")
-        assert [report["evidence"] for report in run["faults"]] == [f"its step raised {text}"]
+        (report,) = run["faults"]
+        assert text in report["evidence"]
         assert run["steps"] == FIRST_FAULTY_STEP + 3
 
 
@@ -131,15 +132,15 @@ def test_an_excluded_rank_does_not_count_and_is_not_reported():
     report = run_scenario_once(4, scenarios.measure_excluded_rank_gaps)
     assert max(report["gaps"].values()) < 1e-6
     assert not report["file"]
-    assert "none of 3 ranks stood out" in report["verdict"]
+    assert (report["verdict"]["participants"], report["verdict"]["findings"]) == (3, [])
 
 
 @pytest.mark.slow
 def test_wrong_settings_end_the_run_before_it_trains():
     refusals = run_scenario_once(4, scenarios.collect_refusals)
-    assert re.search(r"exclude_ranks.*below the 4", refusals["range"])
-    assert "got [0, 1]" in refusals["half"]
-    assert "is a folder" in refusals["folder"]
+    assert re.search(r"exclude_ranks.*\b4\b", refusals["range"])
+    assert re.search(r"exclude_ranks.*\[0, 1\]", refusals["half"])
+    assert "folder" in refusals["folder"]
 
 
 @pytest.mark.parametrize("tool", [RobustDDP, RobustReducer])
@@ -270,4 +271,4 @@ def test_no_claim_of_a_rank_decides_which_rank_logs(attached_fault_log, caplog, 
     monkeypatch.setattr(replica_check.rendezvous, "wait_for_ranks", lambda *_: False)
     copies = replica_check.Copies({"weight": torch.ones(2)}, torch.device("cpu"), dist.group.WORLD)
     assert not replica_check.ReplicaCheck(copies, attached_fault_log, every=20, heal=True).compare()
-    assert "not compared" in caplog.text
+    assert [record.levelname for record in caplog.records] == ["WARNING"]

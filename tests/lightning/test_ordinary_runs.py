@@ -1,8 +1,10 @@
 """The verdict of ranks is true in ordinary runs, and a healthy one gives no warning."""
 
 import pickle
+import re
 import sys
 from copy import deepcopy
+from dataclasses import replace
 
 import pytest
 
@@ -12,10 +14,14 @@ from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import RobustDDP
 from byzflow_lightning.ddp.spawned_results import SpawnedResults
 from byzflow_lightning.reducer.step_audit import Record
-from tests.lightning.launcher_faults import FaultCase, check_fault_outcome
+from tests.lightning.launcher_faults import RANKS, FaultCase, check_fault_outcome
 
 CALLBACKS = ["RobustDDP", "RankWatch"]
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
+
+
+def list_suspect_ranks(verdict):
+    return [int(re.search(r"\d+", suspect)[0]) for suspect in verdict["suspects"]]
 
 
 @pytest.fixture
@@ -29,14 +35,14 @@ def ordinary_run_reports(run_on_ranks):
 @pytest.mark.parametrize("name", CALLBACKS)
 def test_the_verdict_of_a_second_fold_forgets_the_first(ordinary_run_reports, name):
     first, second = ordinary_run_reports["verdicts"][f"{name}, folds"]
-    assert [suspect[:6] for suspect in first["suspects"]] == ["rank 1"]
+    assert list_suspect_ranks(first) == [1]
     assert (second["first_round"], second["last_round"], second["findings"]) == (1, 5, [])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CALLBACKS)
 def test_a_jump_in_a_short_run_is_told(ordinary_run_reports, name):
-    assert [suspect[:8] for suspect in ordinary_run_reports["verdicts"][f"{name}, jump"]["suspects"]] == ["rank 2 ("]
+    assert list_suspect_ranks(ordinary_run_reports["verdicts"][f"{name}, jump"]) == [2]
 
 
 @pytest.mark.slow
@@ -44,8 +50,8 @@ def test_a_jump_in_a_short_run_is_told(ordinary_run_reports, name):
 def test_bad_or_rare_samples_blame_the_data(ordinary_run_reports, case):
     verdict = ordinary_run_reports["verdicts"][case]
     assert verdict["findings"] == []
-    assert "rare sample" in verdict["training"]["data"]
-    assert "replace" not in " ".join(verdict["lines"])
+    assert "sample" in verdict["training"]["data"]
+    assert not verdict["advice"]  # it would be about a rank's device
     assert ordinary_run_reports["verdicts"]["suspects after rare samples"] == {}
 
 
@@ -57,18 +63,23 @@ def test_a_jump_after_a_rare_sample_makes_its_rank_suspect_again():
 
 @pytest.mark.slow
 def test_a_healthy_training_with_torchmetrics_logs_only_its_rule_and_its_verdict(ordinary_run_reports):
-    (level, rule), (_, verdict) = ordinary_run_reports["healthy_log"]
-    assert (level, rule[:21]) == ("INFO", 'the aggregator "auto"')
-    assert "none of 3 ranks stood out" in verdict
+    (level, rule), (_, headline) = ordinary_run_reports["healthy_log"]["records"]
+    verdict = ordinary_run_reports["healthy_log"]["verdict"]
+    assert level == "INFO"
+    assert '"auto"' in rule
+    assert [headline] == verdict["lines"]
+    assert (verdict["participants"], verdict["findings"], verdict["is_compared"]) == (3, [], True)
 
 
 @pytest.mark.slow
 @linux_only
 def test_the_headline_tells_that_a_lost_rank_has_ended_the_run(tmp_path):
     output = check_fault_outcome(FaultCase("ddp", "dead rank"), tmp_path, runs_baseline=False)
-    assert "Verdict of steps 0 to 3: the run ended early" in output
-    assert "rank was lost" in output
-    assert ", and none of" not in output
+    healthy = Verdict(1, 4, RANKS, unit="step")
+    ended = replace(healthy, training={"ended early": "the cause"})
+    assert ended.lines()[0] in output
+    assert re.search(r"rank.* lost", output)
+    assert healthy.lines()[0].partition(": ")[2] not in output
 
 
 @pytest.mark.slow

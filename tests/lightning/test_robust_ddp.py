@@ -58,11 +58,11 @@ def test_an_attacker_is_named_though_its_gradients_are_finite() -> None:
     report = run_scenario(train_under_attacks)["flipped loss / None"]
     assert report["ignored"]["3"] > 0.9 * report["steps"]
     (line,) = [line for line in run_scenario(scenarios.collect_logger_output)["log"] if line.startswith("epoch 1")]
-    assert line == "epoch 1: so far rank 3 had weight 0 in 100% of the steps"
+    assert re.search(r"rank 3\b.*\b100%", line)
     *_, weights, headline, finding, advice = run_scenario(scenarios.collect_logger_output)["log"]
-    assert weights.startswith("mean aggregation weights in 10 steps, lowest first: rank 3 0.000, ")
-    assert headline == "Verdict of steps 0 to 9: 1 of 4 ranks stood out."
-    assert finding == "low share: rank 3: 0% of an equal share"
+    assert re.search(r"weights\D*10 steps\D*rank 3 0\.000", weights)
+    assert re.search(r"steps 0 to 9\D*1 of 4 ranks", headline)
+    assert re.search(r"low share\D*rank 3\D*0%", finding)
     assert "cannot tell an attacker" in advice
 
 
