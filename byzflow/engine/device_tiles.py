@@ -41,10 +41,10 @@ def group_spans(layout: Layout, leaves: Sequence[int], width: int) -> Iterator[l
         yield spans
 
 
-def read_spans(rows: AnyRows, spans: Sequence[Span], dtype: torch.dtype | None = None) -> Tensor:
-    """Return a copy of these spans of every row, side by side: (n, b), in `dtype` or else in that of `rows.tile`."""
+def read_spans(rows: AnyRows, spans: Sequence[Span]) -> Tensor:
+    """Return a copy of these spans of every row, side by side: (n, b), in the dtype of `rows.tile`."""
     if isinstance(rows, Rows):
-        return read_rows([rows], spans, dtype or rows.dtype)
+        return read_rows([rows], spans, rows.dtype)
     if isinstance(rows, Shifted):
         tile = read_spans(rows.rows, spans).sub_(read_spans(rows.origin, spans))
     elif isinstance(rows, Mixed) and rows.parts:
@@ -55,7 +55,7 @@ def read_spans(rows: AnyRows, spans: Sequence[Span], dtype: torch.dtype | None =
         tile = values.to(rows.layout.leaves[spans[0].leaf].dtype).to(rows.dtype).unsqueeze(0)  # rounded as on the CPU
     else:
         tile = torch.cat([rows.tile(span) for span in spans], 1)
-    return tile.to(dtype or tile.dtype)
+    return tile
 
 
 def read_float64(parts: Sequence[AnyRows], spans: Sequence[Span]) -> Tensor:
