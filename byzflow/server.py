@@ -33,7 +33,7 @@ from byzflow.operators import Operator
 from byzflow.registry.auto import USE_AUTO, describe_choice, replace_auto
 from byzflow.registry.policies import RULE_KEY, read_policy
 from byzflow.registry.spec import format_stored_spec, parse
-from byzflow.verdicts.hosts import SERVER, Host
+from byzflow.verdicts.hosts import HOSTS_BY_NAME, SERVER, Host
 from byzflow.verdicts.round_log import RoundLog, append_round
 from byzflow.verdicts.rounds import MAX_NAMES, Round, convert_report
 from byzflow.verdicts.tables import shorten_line
@@ -44,9 +44,6 @@ if TYPE_CHECKING:
 
 log = getLogger("byzflow")
 Sender = int | str
-# No subclass has these keys as attributes.
-SESSION = "byzflow.session"
-PACKED = "byzflow.parts"
 JOURNAL_PARTS = {"journal": "journal", "repeats": "repeats"}
 MODEL_CHECK_ROUNDS = 30  # a model that starts at zero needs some rounds to outgrow its steps
 WHOLE_MODELS = (
@@ -101,26 +98,23 @@ class _Session(ServerSession):
         if sizes is not None:
             check_sizes(sizes, self.operator, self.f)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return RobustServer._unpickle_session, (self.pack(),)
+
     def pack(self) -> dict[str, Any]:
         from byzflow.aggregation import pickles
 
-        rounds = list(map(pickles.pack_fields, self.journal.rounds))
-        return pickles.pack_session(self, JOURNAL_PARTS, omitted=["rounds"]) | {"rounds": rounds}
-
-    @classmethod
-    def unpack(cls, packed: dict[str, Any], host: Host) -> _Session:
-        from byzflow.aggregation import pickles
-
-        session = cls(pickles.unpack_rule(Tolerance, packed), host)
-        pickles.restore_session(session, JOURNAL_PARTS, packed)
-        session.journal.rounds = [pickles.unpack_fields(Round, round) for round in packed["rounds"]]
-        return session
+        return pickles.pack_session(self, JOURNAL_PARTS, ["rounds"]) | {
+            "rule": pickles.pack_rule(self.rule),
+            "host": self.host.name,
+            "rounds": list(map(pickles.pack_fields, self.journal.rounds)),
+        }
 
 
-def _convert_old_pickle(attributes: dict[str, Any]) -> dict[str, Any]:
-    """Take the parts out of a server that version 0.13 or an earlier one has pickled, and return them packed."""
+def _convert_old_pickle(attributes: dict[str, Any], host: Host) -> _Session:
+    """Return the session of a server that version 0.13 or an earlier one has pickled, and remove its old parts."""
     session = object.__new__(_Session)
-    vars(session).update(vars(attributes.pop("_runner")))
+    vars(session).update(vars(attributes["_runner"]), host=host)
     session.journal = attributes.pop("_rounds")
     session.repeats = attributes.pop("_repeats")
     session.server_loss = attributes.pop("_server_loss")
@@ -131,7 +125,7 @@ def _convert_old_pickle(attributes: dict[str, Any]) -> dict[str, Any]:
         session.rule = Tolerance(attributes["_spec"], attributes["_given_f"], policy=policy, has_validation=has_loss)
         session.pool = attributes.pop("_round_pool", None)
         session.tolerates_minority = session.rule.tolerates_minority
-    return session.pack()
+    return RobustServer._unpickle_session(session.pack())
 
 
 class RobustServer:
@@ -166,7 +160,7 @@ class RobustServer:
     (tensor([1., 1.]), ['Graz'])
     """
 
-    _host = SERVER
+    _session_host = SERVER
     _last_report: Mapping[str, Any] = {}
     _centres: tuple[NDArray[Any], ...] | None = ()  # of the last rounds' samples; None after the check for models
     _members = frozenset[Sender]()  # all senders so far, if a fifth of them is tolerated
@@ -194,37 +188,45 @@ class RobustServer:
         self._buffer_names = buffer_names
         trusted = frozenset(_sort_senders("trusted_nodes", trusted_nodes))
         rule = Tolerance(aggregator, f, has_validation=server_loss is not None)
-        session = _Session(rule, self._host, server_loss, max_validated, trusted)
+        session = _Session(rule, self._session_host, server_loss, max_validated, trusted)
         session.check_operator(self._sizes, has_pool=pool is not None)
         if pool is not None:
             from byzflow.actors.loss_pool import make_pool
 
             session.pool = make_pool(pool, session.operator, server_loss)
-        vars(self)[SESSION] = session
+        self._runner = session
         self._file = None if audit_file is None else prepare_rounds_file(audit_file)
         self._structure = ""  # of an update, once more than f senders have agreed on it
         self._last_value: Any = None
         if rule.policy.rule:
             log.info("%s", describe_choice(self._describe_operator(), rule.policy))
 
-    def __getstate__(self) -> dict[str, Any]:
-        parts = self._runner.pack()
-        return {name: value for name, value in vars(self).items() if name != SESSION} | {PACKED: parts}
-
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, _has_written_report=False)  # the file may have grown since
+        self._runner = self._runner  # this converts an old pickle now
 
     @property
     def _runner(self) -> _Session:
-        """The session. That of a pickle is built when it is first needed, since a subclass may load it by itself."""
-        attributes = vars(self)
-        if "_runner" in attributes:
-            attributes[PACKED] = _convert_old_pickle(attributes)
-        if PACKED in attributes:
-            attributes[SESSION] = _Session.unpack(attributes.pop(PACKED), self._host)
-        if SESSION not in attributes:
+        """The session. An old pickle is converted here, because a subclass may load it without its base."""
+        if "_runner" not in vars(self):
             raise AttributeError("RobustServer.__init__ has not been called")
-        session: _Session = attributes[SESSION]
+        if not isinstance(vars(self)["_runner"], _Session):
+            self._runner = _convert_old_pickle(vars(self), self._session_host)
+        session: _Session = vars(self)["_runner"]
+        return session
+
+    @_runner.setter
+    def _runner(self, session: _Session) -> None:
+        vars(self)["_runner"] = session
+
+    @classmethod
+    def _unpickle_session(cls, plain: dict[str, Any]) -> _Session:
+        """Pickles name this method in place of all private classes, so its name must not change."""
+        from byzflow.aggregation import pickles
+
+        session = _Session(pickles.unpack_rule(Tolerance, plain["rule"]), HOSTS_BY_NAME[plain["host"]])
+        pickles.restore_session(session, JOURNAL_PARTS, plain)
+        session.journal.rounds = [pickles.unpack_fields(Round, round) for round in plain["rounds"]]
         return session
 
     def __repr__(self) -> str:
@@ -307,7 +309,7 @@ class RobustServer:
             earlier = self._runner
             rule = replace(earlier.rule, policy=stored)
             members = json.loads(saved.get("members", "[]")) if rule.tolerates_fifth else []
-            runner = _Session(rule, self._host, earlier.server_loss, earlier.max_validated, earlier.trusted)
+            runner = _Session(rule, earlier.host, earlier.server_loss, earlier.max_validated, earlier.trusted)
             runner.pool = earlier.pool
             if members or rule.tolerates_minority:  # until the next round chooses its own
                 runner.set_f(max(parse(saved["aggregator"]).declared, 1))
@@ -319,7 +321,7 @@ class RobustServer:
             runner.state = dict(saved["memory"])
             runner.round_index = int(saved["rounds"])
             self._structure = str(saved["structure"])
-        vars(self)[SESSION] = runner
+        self._runner = runner
         self._members = frozenset(members)
         self._form = str(saved.get("form", ""))  # up to version 0.10, there was none
         self._last_value = None

@@ -49,7 +49,7 @@ def train_variant(federation: Federation, variant: str) -> tuple[float, float]:
             policy = options.pop("policy", None)
             strategy = Robust(strategy, **options)
             if policy is not None:  # as in a resumed run
-                get_run(strategy).aggregator.set_rule(replace(strategy.rule, policy=policy))
+                get_run(strategy).set_rule(strategy, replace(strategy.rule, policy=policy))
         return federation.train_model(strategy)
 
 

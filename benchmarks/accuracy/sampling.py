@@ -100,7 +100,7 @@ def train_case(settings: Settings, case: str, column: str) -> tuple[float, int]:
             return federation.train_model(federation.make_strategy())[1], 0
         strategy = Robust(federation.make_strategy(), server_loss=federation.compute_validation_loss)
         if column == EARLIER:
-            get_run(strategy).aggregator.set_rule(replace(strategy.rule, policy=list_policies(EARLIER)["minority"]))
+            get_run(strategy).set_rule(strategy, replace(strategy.rule, policy=list_policies(EARLIER)["minority"]))
         _, accuracy = federation.train_model(strategy)
     honest = {f"node {FIRST_ID + site}" for site in range(federation.attackers, settings.sites)}
     return accuracy, len(honest.intersection(byzflow.make_verdict(strategy).suspects))

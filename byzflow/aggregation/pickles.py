@@ -16,7 +16,6 @@ from byzflow.aggregation.state import ByNode
 from byzflow.aggregation.tolerance import Tolerance
 from byzflow.common.old_pickles import RemovedPart
 from byzflow.registry.policies import RULE_KEY, Policy, read_policy
-from byzflow.verdicts.tables import SharedTable
 
 Plain = dict[str, Any]
 Fields = TypeVar("Fields")
@@ -29,14 +28,12 @@ SESSION_SETTINGS = ("rule", "host", "pool", "state", "_own_state")
 def pack_tables(record: Mapping[str, Any]) -> Plain:
     """Return a record whose tables by node are dicts."""
     by_node = {name: dict(value) for name, value in record.items() if isinstance(value, ByNode)}
-    shared = {name: value.get_parts() for name, value in record.items() if isinstance(value, SharedTable)}
-    return {"values": {**record, **by_node, **shared}, "by node": list(by_node), "shared": list(shared)}
+    return {"values": {**record, **by_node}, "by node": list(by_node)}
 
 
 def unpack_tables(plain: Plain) -> dict[str, Any]:
-    record = dict(plain["values"])
-    record |= {name: ByNode(record[name]) for name in plain["by node"]}
-    return record | {name: SharedTable.from_parts(*record[name]) for name in plain["shared"]}
+    record: dict[str, Any] = plain["values"]
+    return record | {name: ByNode(record[name]) for name in plain["by node"]}
 
 
 def pack_fields(record: Any) -> Plain:
@@ -70,13 +67,16 @@ def _find_part(root: object, path: str) -> Any:
     return reduce(lambda part, name: getattr(part, name, None), filter(None, path.split(".")), root)
 
 
+def pack_rule(rule: Tolerance) -> Plain:
+    fields = dict(vars(rule))
+    policy = fields.get("policy") or read_policy({RULE_KEY: fields.pop(RULE_KEY, "")})  # up to version 0.9
+    return fields | {"policy": vars(policy)}
+
+
 def pack_session(session: Any, parts: dict[str, str], omitted: Collection[str]) -> Plain:
-    """Return a session, with these further parts of its host. It may be one of an earlier release."""
-    rule = dict(vars(session.rule))
-    policy = rule.get("policy") or read_policy({RULE_KEY: rule.pop(RULE_KEY, "")})  # up to version 0.9
+    """Return a session without its rule, and with these parts of its host. It may be one of an earlier release."""
     state = getattr(session, "state", {})
     return {
-        "rule": rule | {"policy": vars(policy)},
         "state": pack_tables(state),
         "owns state": state is session._own_state,
         "pool": None if session.pool is None else session.pool.__getstate__(),
@@ -85,9 +85,9 @@ def pack_session(session: Any, parts: dict[str, str], omitted: Collection[str]) 
 
 
 def unpack_rule(kind: type[Rule], plain: Plain) -> Rule:
-    """Return the rule of a packed session. The constructor would choose a policy again."""
+    """The constructor would choose a policy again."""
     rule = object.__new__(kind)
-    vars(rule).update(plain["rule"], policy=Policy(**plain["rule"]["policy"]))
+    vars(rule).update(plain, policy=Policy(**plain["policy"]))
     return rule
 
 

@@ -124,11 +124,6 @@ class RoundRunner:
     def round_f(self) -> int:
         return self.raised_f or self.f
 
-    @round_f.setter
-    def round_f(self, f: int) -> None:
-        self.f = f
-        self.raised_f = 0
-
     def adopt_raised_f(self, step: Aggregation) -> None:
         """Let the rest of the round use the f that the aggregator has chosen, and log the first such round."""
         self.raised_f = int(step.state.get(self.operator.parts[-1]._raised_f_state, 0))

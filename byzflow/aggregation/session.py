@@ -29,7 +29,7 @@ class ServerSession(RoundRunner):
         self.set_f(rule.first_f)
 
     def set_f(self, f: int | None) -> None:
-        self.operator, self.round_f = self.rule.choose_operator(f)
+        self.operator, self.f = self.rule.choose_operator(f)
         self.tolerates_minority = self.rule.tolerates_minority
 
     def begin_round(self, asked: int, members: int, rounds: int, min_f: int = 0) -> None:

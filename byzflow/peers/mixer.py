@@ -205,7 +205,7 @@ class GossipMixer(_Mixer):
 class ServerMixer(_Mixer, RobustServer):
     """Aggregates the changes since the peer's last mix."""
 
-    _host = PEER
+    _session_host = PEER
 
     def __init__(self, options: MixOptions, rule_f: int | None, f: int) -> None:
         sizes: dict[Any, float] | None = None if options.sizes is None else dict(enumerate(options.sizes))

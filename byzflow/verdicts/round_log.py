@@ -22,9 +22,11 @@ log = getLogger("byzflow")
 class LoggedFindings:
     """What the log of a run has said, so that each finding stands there once."""
 
-    def __init__(self) -> None:
-        self._named: set[str] = set()
-        self._next_check = MIN_WINDOW_ROUNDS
+    _next_check = MIN_WINDOW_ROUNDS
+
+    @cached_property
+    def _named(self) -> set[str]:
+        return set()
 
     @cached_property
     def _failures(self) -> set[str]:
@@ -49,7 +51,6 @@ class RoundLog(LoggedFindings):
     """The rounds so far of `RobustServer`, a peer or a command."""
 
     def __init__(self, rounds: Sequence[Round] = ()) -> None:
-        super().__init__()
         self.rounds = list(rounds)
 
     def add_round(self, round: Round) -> list[str]:

@@ -33,6 +33,7 @@ from byzflow.verdicts.participants import UNUSUAL as UNUSUAL
 from byzflow.verdicts.recovery import describe_recovery
 from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, NODE, Round, apply_latest_names
 from byzflow.verdicts.suspect_history import MIN_MARGIN_ROUNDS, SuspectHistory
+from byzflow.verdicts.tables import SharedTable
 from byzflow.verdicts.training import judge_training
 
 MAX_LINES = 10
@@ -228,6 +229,11 @@ class Verdict:
         if self.last_round < MIN_COMPARED_ROUNDS or self.rarely_compared:
             return f"A participant needs {MIN_COMPARED_ROUNDS} rounds to become suspect"
         return "This run kept no evidence on suspects"
+
+    @classmethod
+    def _unpickle_table(cls, parts: Sequence[Mapping[Any, Any]], size: int) -> SharedTable:
+        """Pickles name this method in place of a private class, so its name must not change."""
+        return SharedTable.from_parts(parts, size)
 
 
 def split_verdict(verdict: Verdict) -> tuple[list[str], Sequence[Entry], list[str]]:

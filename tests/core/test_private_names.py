@@ -40,7 +40,6 @@ OWN_PRIVATE_NAMES = {
     "byzflow.graph.scheduler": {"_get_pool_advice", "_may_use_pool"},  # of byzflow's steps
     "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
     "byzflow_flower.robust.step": {"_buffer_rule", "_uses_reported_examples"},  # of Robust and VettedMean
-    "byzflow_flower.robust.session_attributes": {"_run"},  # of Robust
     "byzflow_flower.robust.stragglers": {"_deliver_to_workers", "_get_attack_state"},  # of LocalGrid and AttackedGrid
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
     "byzflow.benchmark.drawn.receivers": {"_examples", "_raised_f_state"},
@@ -96,6 +95,7 @@ OLD_PICKLE_NAMES = {
     "byzflow.learning.learner": {"_draws"},
     "byzflow.learning.model_vector": {"_places"},
     "byzflow.topology.varying": {"_drawn"},
+    "byzflow.verdicts.tables": {"_unpickle_table"},  # of Verdict
     "byzflow.aggregation.pickles": {"_loss_check", "_monitor", "_own_state", "_standings"},
     "byzflow_flower.robust.pickles": {"_changes", "_kept_reports", "_model", "_noise", "_participants", "_repeats"}
     | {"_strategy"},

@@ -142,7 +142,7 @@ def test_only_unequal_counts_stretch_the_step_after_round_one():
 
 def test_a_resumed_run_keeps_the_earlier_rule(tmp_path):
     earlier = protect()
-    get_run(earlier).aggregator.set_rule(replace(earlier.rule, policy=list_policies("0.10")["server"]))
+    get_run(earlier).set_rule(earlier, replace(earlier.rule, policy=list_policies("0.10")["server"]))
     earlier.save_state(tmp_path / "state")
     resumed = protect()
     resumed.load_state(tmp_path / "state")

@@ -21,8 +21,9 @@ from byzflow_flower.robust.strategy import get_run
 from tests.flower.test_gross_faults import FAULTS, START, make_reply, protect, train
 
 pytestmark = pytest.mark.medium
-PUBLIC = {"Robust", "RobustServer", "Rejection", "ActorPoolConfig"}
-TRANSIENT = {"stragglers", "grace", "resumable", "pool", "_written_reputation", "_has_written_report", "_board"}
+PUBLIC = {"Robust", "RobustServer", "RoundAudit", "Rejection", "Verdict", "ActorPoolConfig"}
+MADE_ON_FIRST_USE = "_loss_check", "_kept_reports"
+TRANSIENT = {"rule", "stragglers", "grace", "resumable", "pool", "_written_reputation", "_has_written_report", "_board"}
 
 
 def measure_distance(model):
@@ -59,7 +60,8 @@ def list_attributes(value, path, seen):
     elif is_own and not is_frozen and seen.setdefault(id(value), path) != path:
         yield path, seen[id(value)]
     elif is_own:
-        hasattr(value, "_loss_check")  # it is made on its first use
+        for name in MADE_ON_FIRST_USE:
+            hasattr(value, name)
         for name in sorted(vars(value).keys() - TRANSIENT):
             if vars(value)[name] is not None:  # which equals the default of its class
                 yield from list_attributes(vars(value)[name], f"{path}.{name}", seen)
@@ -98,6 +100,7 @@ def test_a_pickled_strategy_names_only_public_classes_and_keeps_all_parts(name, 
     strategy = STRATEGIES[name](tmp_path)
     train(strategy, fault=FAULTS["reversed"], rounds=5)
     loaded = assert_pickle_is_whole(strategy)
+    assert loaded.rule == strategy.rule
     assert (loaded.f, loaded.operator, loaded.audit) == (strategy.f, strategy.operator, strategy.audit)
     assert (get_run(loaded).aggregator.pool is None) == (name != "pool")
 
@@ -127,7 +130,7 @@ class LoadsItself:
 
 
 class OwnServer(LoadsItself, RobustServer):
-    pass
+    _host = "Leeds"
 
 
 class OwnStrategy(LoadsItself, Robust):
@@ -141,6 +144,20 @@ def test_a_subclass_may_load_its_pickle_without_its_base():
     train(strategy, fault=FAULTS["reversed"], rounds=4)
     for host in server, strategy:
         assert len(make_verdict(copy.deepcopy(host)).suspects) == 3
+
+
+def test_a_large_federation_is_pickled_with_public_classes():
+    strategy = protect()
+    train(strategy, examples=(10,) * 60, rounds=4)
+    strategy.history = strategy.audit
+    loaded = assert_pickle_is_whole(strategy)
+    assert loaded.history is loaded.audit
+
+
+def test_a_shallow_copy_shares_the_run():
+    strategy = protect()
+    train(copy.copy(strategy), rounds=2)
+    assert len(strategy.audit) == 2
 
 
 class StrictInSecondRound(Robust):
@@ -166,7 +183,17 @@ class WithField(StrictInSecondRound):
         super().__init__(self.inner, self.aggregator, f=self.f)
 
 
-@pytest.mark.parametrize("subclass", [StrictInSecondRound, WithClassAttribute, WithField])
+class WithProperty(StrictInSecondRound):
+    @property
+    def f(self):
+        return self.tolerated
+
+    @f.setter
+    def f(self, f):
+        self.tolerated = f
+
+
+@pytest.mark.parametrize("subclass", [StrictInSecondRound, WithClassAttribute, WithField, WithProperty])
 def test_what_a_subclass_assigns_holds_for_one_round(subclass):
     inner = FedAvg(fraction_evaluate=0.0)
     inner.f = "its own"

@@ -31,7 +31,6 @@ class ChangeLog(LoggedFindings):
     """Logs the changes between audits. `names` is the option `node_names`."""
 
     def __init__(self) -> None:
-        super().__init__()
         self._repeats = LogBackoff()
         self._reasons: dict[tuple[str, int], str] = {}  # by step and node, if its last reply was rejected
         self._silences: Counter[tuple[str, int]] = Counter()  # by step and node: unanswered requests in a row

@@ -65,7 +65,6 @@ class AuditTrail:
         self.evaluation: list[RoundAudit] = []
         self.reputation = Reputation()
         self._changes = ChangeLog()
-        self._kept_reports: dict[int, Evaluation] = {}
         self._exclude_after = exclude_after
         self._file = None if file is None else prepare_audit_file(file)
         if self._file is not None:  # with a local SuperLink, relative paths begin where it was first started
@@ -80,6 +79,10 @@ class AuditTrail:
         vars(self).update(state)
         if (folder := vars(self).pop("board folder", None)) is not None:
             self._board = _open_tensorboard(folder)
+
+    @cached_property
+    def _kept_reports(self) -> dict[int, Evaluation]:
+        return {}
 
     @cached_property
     def claimed_names(self) -> dict[int, str]:

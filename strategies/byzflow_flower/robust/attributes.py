@@ -17,8 +17,7 @@ class ForwardedAttributes:
     def __setattr__(self, name: str, value: Any) -> None:
         """Set an attribute. If only the wrapped strategy has it, set it there."""
         inner = self.__dict__.get("strategy")
-        is_declared = name in self.__dict__ or any(name in vars(base) for base in type(self).__mro__)
-        is_own = inner is None or is_declared or not hasattr(inner, name)
+        is_own = inner is None or name in self.__dict__ or hasattr(type(self), name) or not hasattr(inner, name)
         object.__setattr__(self if is_own else inner, name, value)
 
     def _get_wrapped_attribute(self, name: str) -> Any:

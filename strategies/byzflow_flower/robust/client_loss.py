@@ -103,9 +103,6 @@ class Validators:
         self._active: list[int] = []
         self._warned: set[int | None] = set()
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return Validators, (self.settings,), {"names": self.names}  # a grid cannot be copied
-
     @property
     def problem(self) -> str:
         failed = [name_node(node, self.names.get(node)) for node in self.settings.nodes if node not in self._active]

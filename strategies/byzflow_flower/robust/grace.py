@@ -63,9 +63,6 @@ class Grace:
         self._pauses: dict[str, tuple[float, float]] = {}  # by step: when a node that gets free would be late again
         self._attachments = ExitStack()
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return Grace, (self.seconds,)  # a grid cannot be copied
-
     def attach(self, grid: Any, stragglers: Stragglers, is_usable: Callable[[str, Message], bool]) -> None:
         """End the steps on this grid early, until `close`. Raises SpecError for a grid that cannot."""
         grid = unwrap_grid(grid)

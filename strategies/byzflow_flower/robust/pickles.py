@@ -1,4 +1,4 @@
-"""The run of a `Robust` as built-in types and public classes. It holds no grid, and resumes from its checkpoint."""
+"""The private parts of a `Robust` as built-in types. A stored run holds no grid, and resumes from its checkpoint."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from byzflow.verdicts.evaluations import Evaluation
 from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.reputation import Reputation
-from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.client_loss import Validators
 from byzflow_flower.robust.grace import Grace
 from byzflow_flower.robust.inner_strategy import InnerStrategy
+from byzflow_flower.robust.options import DEFAULT_BUFFERS
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.privacy import ServerNoise
 from byzflow_flower.robust.round_settings import RoundSettings
@@ -48,46 +48,69 @@ RUN_PARTS = {
 """The path of each part, by its key in pickles. A key must not change."""
 REBUILT = (
     *("nodes", "aggregator", "resumable", "grace", "stragglers", "_model", "_participants", "noise", "_noise"),
-    *("check_missing_votes", "server_loss", "sent", "training", "evaluation", "reputation", "_kept_reports"),
-    "suspect_history",
+    *("check_missing_votes", "server_loss", "sent", "reputation", "_kept_reports", "suspect_history"),
 )
 """Attributes of these parts that `unpack_run` sets by itself."""
 SIZES = {"declared": NodeSizes, **SIZES_BY_NAME}
+PRIVATE_CLASSES: tuple[type, ...] = RobustRun, RoundSettings, type(DEFAULT_BUFFERS)
+"""Those of the attributes of a `Robust`."""
+
+
+def pack_part(part: object) -> tuple[str, Any]:
+    if isinstance(part, RobustRun):
+        return "run", pack_run(part)
+    if isinstance(part, RoundSettings):
+        return "rule", pickles.pack_rule(part)
+    return "default buffers", None
+
+
+def unpack_part(kind: str, plain: Any) -> Any:
+    if kind == "run":
+        return unpack_run(plain)
+    if kind == "rule":
+        return pickles.unpack_rule(RoundSettings, plain)
+    return DEFAULT_BUFFERS
 
 
 def pack_run(run: RobustRun) -> Plain:
     session = run.aggregator
-    validators = session.validators
     trail = run.trail
-    sent = getattr(session.model, "sent", None)
-    return {
+    plain = dict.fromkeys(["sizes", "noise", "server loss", "client loss", "grace", "sent"])
+    for name, kind in SIZES.items():
+        if type(run.nodes.sizes) is kind:
+            plain["sizes"] = name
+    if session.noise is not None:
+        plain["noise"] = session.noise.wrapper
+    if session.validators is None:
+        plain["server loss"] = session.server_loss
+    else:
+        plain["client loss"] = session.validators.settings
+    if run.grace is not None:
+        plain["grace"] = run.grace.seconds
+    if hasattr(session.model, "sent"):
+        plain["sent"] = pickles.pack_fields(session.model.sent)
+    return plain | {
         "session": pickles.pack_session(session, SESSION_PARTS, REBUILT),
         "parts": pickles.pack_parts(run, RUN_PARTS, REBUILT),
-        "sizes": next((name for name, kind in SIZES.items() if type(run.nodes.sizes) is kind), None),
-        "noise": None if session.noise is None else session.noise.wrapper,
-        "server loss": session.server_loss if validators is None else None,
-        "client loss": None if validators is None else validators.settings,
-        "grace": None if run.grace is None else run.grace.seconds,
         "hung timeouts": run.stragglers.hung_timeouts,
-        "sent": None if sent is None else pickles.pack_fields(sent),
-        "training": list(map(pickles.pack_fields, trail.training)),
-        "evaluation": list(map(pickles.pack_fields, trail.evaluation)),
         "reputation": pickles.pack_fields(trail.reputation),
-        "kept reports": {node: report._asdict() for node, report in getattr(trail, "_kept_reports", {}).items()},
+        "kept reports": {node: report._asdict() for node, report in trail._kept_reports.items()},
         "suspect history": msgspec.to_builtins(trail.suspect_history),
     }
 
 
 def unpack_run(plain: Plain) -> RobustRun:
     strategy = plain["parts"]["wrapped"]["values"]["_strategy"]
-    nodes = Participants(None if plain["sizes"] is None else object.__new__(SIZES[plain["sizes"]]))
+    nodes = Participants(None)
+    if plain["sizes"] is not None:
+        nodes.sizes = object.__new__(SIZES[plain["sizes"]])  # the constructors would warn again
     model = ServerModel(None)
     if plain["sent"] is not None:
         model.sent = pickles.unpack_fields(SentModel, plain["sent"])
     noise = None if plain["noise"] is None else ServerNoise(plain["noise"])
     loss: Any = plain["server loss"] if plain["client loss"] is None else Validators(plain["client loss"])
     wrapped = InnerStrategy(strategy, model, nodes, noise, False, None, ClaimGuard("capped"))
-    rule = pickles.unpack_rule(RoundSettings, plain["session"])
+    rule = RoundSettings("mean")  # each call borrows that of `Robust`
     session = RoundAggregator(rule, model, nodes, noise, None, wrapped.check_missing_votes, server_loss=loss)
     pickles.restore_session(session, SESSION_PARTS, plain["session"])
     grace = None if plain["grace"] is None else Grace(plain["grace"])
@@ -103,8 +126,6 @@ def unpack_run(plain: Plain) -> RobustRun:
 
 def _unpack_trail(plain: Plain) -> AuditTrail:
     trail = AuditTrail(None, None, None)
-    trail.training = [pickles.unpack_fields(RoundAudit, audit) for audit in plain["training"]]
-    trail.evaluation = [pickles.unpack_fields(RoundAudit, audit) for audit in plain["evaluation"]]
     trail.reputation = pickles.unpack_fields(Reputation, plain["reputation"])
     trail._kept_reports = {node: Evaluation(**report) for node, report in plain["kept reports"].items()}
     trail.suspect_history = msgspec.convert(plain["suspect history"], SuspectHistory | None)

@@ -51,9 +51,17 @@ class RobustRun:
     grace: Grace | None = None
     stragglers: Stragglers = field(default_factory=Stragglers)
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        vars(self).setdefault("stragglers", Stragglers())  # up to version 0.12, there were none
+
     @property
     def reply_validator(self) -> ReplyValidator:
         return ReplyValidator(self.aggregator.model, self.nodes, self.aggregator.noise is not None)
+
+    def set_rule(self, settings: Robust, rule: RoundSettings) -> None:
+        with self.aggregator.borrow_settings(settings):
+            self.aggregator.set_rule(rule)
 
     def begin_step(self, settings: Robust, step: str, messages: list[Message], grid: Any) -> list[Message]:
         """Return the messages for which a step waits. Hung nodes get theirs from here, and count as missing."""
@@ -121,7 +129,7 @@ class RobustRun:
         policy = read_policy(saved)
         if policy.rule:
             if settings.rule.policy.rule and policy != settings.rule.policy:
-                self.aggregator.set_rule(replace(settings.rule, policy=policy))
+                self.set_rule(settings, replace(settings.rule, policy=policy))
                 self.aggregator.check_options(has_pool=self.aggregator.pool is not None)
             for name in list_server_state() - settings.operator.accepts:  # any aggregator may follow "auto"
                 state.pop(name, None)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
@@ -104,6 +105,21 @@ class RoundAggregator(ServerSession):
         host = FLOWER if self.validators is None else replace(FLOWER, faster_validation=(MAX_VALIDATED,))  # no pool
         super().__init__(self.rule, host)
         self.evidence = {}
+
+    @contextmanager
+    def borrow_settings(self, settings: Robust) -> Iterator[None]:
+        """Take `rule`, `operator` and `f` for one call, and give them back.
+
+        Between calls, they are plain attributes of `Robust`, because subclasses assign them, or make them properties.
+        """
+        self.rule = settings.rule
+        self.operator = settings.operator
+        self.f = settings.f
+        self.raised_f = 0
+        yield
+        settings.rule = self.rule
+        settings.operator = self.operator
+        settings.f = self.round_f
 
     def aggregate_replies(
         self, number: int, replies: list[Reply], rejected: list[Rejection], settings: Robust, is_first: bool

@@ -128,9 +128,6 @@ class Stragglers:
         self._is_app_collecting = False  # late replies
         self._collected_ids: set[str] = set()
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return Stragglers, (self.hung_timeouts,)  # a grid cannot be copied
-
     def begin_step(self, name: str, messages: list[Message], grid: Any, members: Collection[int]) -> list[Message]:
         """Return the messages for which a step waits. Only `members` can be hung."""
         self._end_step()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copyreg
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import wraps
 from logging import INFO, WARNING, getLogger
 from pathlib import Path
@@ -55,15 +57,6 @@ from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.run import RobustRun
 from byzflow_flower.robust.run_config import Scalar, drop_unused_loss, read_options
 from byzflow_flower.robust.server_model import ServerModel
-from byzflow_flower.robust.session_attributes import (
-    PACKED,
-    RUN,
-    SessionAttribute,
-    attach_run,
-    expose_session,
-    has_session,
-    is_old_pickle,
-)
 from byzflow_flower.robust.sizes import NodeSizes, mention_unequal_sizes, parse_sizes
 from byzflow_flower.robust.start import run_rounds
 from byzflow_flower.robust.start_call import StartCall
@@ -250,9 +243,9 @@ class Robust(ForwardedAttributes, Strategy):
     [array([1., 1.])]
     """
 
-    rule = SessionAttribute[round_settings.RoundSettings]("rule")
-    operator = SessionAttribute[byzflow.Operator]("operator")
-    f = SessionAttribute[int]("f")
+    rule: round_settings.RoundSettings
+    operator: byzflow.Operator
+    f: int
 
     @accept_old_arguments(spec="aggregator")
     def __init__(
@@ -304,16 +297,17 @@ class Robust(ForwardedAttributes, Strategy):
         rule = round_settings.RoundSettings(
             aggregator, f, fraction, per_layer, has_validation=loss is not None, has_validators=has_validators
         )
-        operator, first_f = rule.choose_operator(rule.first_f)
+        self.rule = rule
+        self.operator, self.f = rule.choose_operator(rule.first_f)
         buffers = DEFAULT_BUFFERS if buffers is None else buffers
         conflicts = list_noise_conflicts(per_layer, examples_cap, sizes, differences, buffers)
-        noise = self._find_server_noise(strategy, operator, conflicts)
-        check_options(operator, first_f, examples_cap, sizes, buffers, exclude_after, server_update)
-        is_plain_mean = [stage.name for stage in operator.parts] == ["mean"]
+        noise = self._find_server_noise(strategy, conflicts)
+        check_options(self.operator, self.f, examples_cap, sizes, buffers, exclude_after, server_update)
+        is_plain_mean = [stage.name for stage in self.operator.parts] == ["mean"]
         check_metric_options(function_metrics, strategy_metrics, is_plain_mean)
         check_audit_options(audit, audit_file, tensorboard_dir)
         check_kept_checkpoints(keep_checkpoints, checkpoint)
-        graceful = prepare_grace(grace, strategy, first_f)
+        graceful = prepare_grace(grace, strategy, self.f)
         stragglers = Stragglers(parse_hung_timeouts(hung_timeouts))
         set_aside = parse_node_ids("exclude_nodes", exclude_nodes)
         names = {} if node_names is None else check_names(node_names)
@@ -321,7 +315,7 @@ class Robust(ForwardedAttributes, Strategy):
         self.buffers = buffers if noise is None else "server"
         self.buffer_names = None if buffer_names is None else parse_patterns("buffer_names", buffer_names)
         self.trained = parse_patterns("trained", trained)
-        nodes = Participants(parse_sizes(sizes, operator, first_f))
+        nodes = Participants(parse_sizes(sizes, self.operator, self.f))
         model = ServerModel(tied)
         guard = ClaimGuard(function_metrics, None if nodes.sizes is None else nodes.sizes.get_declared())
         nodes.names = guard.names = names
@@ -335,19 +329,19 @@ class Robust(ForwardedAttributes, Strategy):
         runner.max_validated = max_validated
         runner.check_options(pool is not None, set_aside)
         if isinstance(loss, Validators):
-            loss.check_options(operator, set_aside)
+            loss.check_options(self.operator, set_aside)
             loss.names = names
         if pool is not None:
             from byzflow.actors.loss_pool import make_pool
 
-            runner.pool = make_pool(pool, operator, loss)
+            runner.pool = make_pool(pool, self.operator, loss)
         trail = AuditTrail(exclude_after, audit_file, tensorboard_dir)
         file = None if checkpoint is None else prepare_checkpoint_file(checkpoint)
         trail.set_aside = set_aside
         trail.names = names
         if keep_checkpoints and file is not None:
             trail.kept_folder = str(file.parent)
-        attach_run(self, RobustRun(nodes, runner, wrapped, trail, file, grace=graceful, stragglers=stragglers))
+        self._run = RobustRun(nodes, runner, wrapped, trail, file, grace=graceful, stragglers=stragglers)
         wrapped.log_own_steps()
         warn_of_hidden_names(strategy, RESERVED_NAMES)
         if aggregator is None and self.f:
@@ -355,31 +349,17 @@ class Robust(ForwardedAttributes, Strategy):
         self.strategy = strategy  # from here on, its attributes can be set through this object
 
     def __getstate__(self) -> dict[str, Any]:
-        parts = pickles.pack_run(self._run) | {"has default buffers": is_default(self.buffers)}
-        settings = {name: value for name, value in vars(self).items() if name != RUN}
-        if is_default(self.buffers):
-            settings["buffers"] = str(self.buffers)
-        return settings | {PACKED: parts}
+        return vars(self) | {"_run": replace(self._run, resumable=None)}  # a copy resumes from the checkpoint
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        expose_session(type(self))
         vars(self).update(state)
+        if old_pickles.is_old_pickle(state):
+            old_pickles.convert_strategy(self, Robust.__init__)
 
-    @property
-    def _run(self) -> RobustRun:
-        """The run. That of a pickle is built when it is first needed, since a subclass may load it by itself."""
-        attributes = vars(self)
-        if PACKED in attributes:
-            parts = attributes.pop(PACKED)
-            attributes[RUN] = pickles.unpack_run(parts)
-            if parts["has default buffers"] and self.buffers == DEFAULT_BUFFERS:
-                self.buffers = DEFAULT_BUFFERS
-        elif is_old_pickle(self):
-            attributes[RUN] = pickles.unpack_run(pickles.pack_run(old_pickles.take_run(self, Robust.__init__)))
-        elif RUN not in attributes:
-            raise AttributeError("Robust.__init__ has not been called")
-        run: RobustRun = attributes[RUN]
-        return run
+    @classmethod
+    def _unpickle_part(cls, kind: str, plain: Any) -> Any:
+        """Pickles name this method in place of all private classes, so its name must not change."""
+        return pickles.unpack_part(kind, plain)
 
     def _get_wrapped_attribute(self, name: str) -> Any:
         if name in SUCCESSORS and not hasattr(self.strategy, name):
@@ -409,7 +389,7 @@ class Robust(ForwardedAttributes, Strategy):
 
     @state.setter
     def state(self, state: Mapping[str, Any]) -> None:
-        if has_session(self):  # a subclass may set it before `__init__`, which resets it
+        if isinstance(vars(self).get("_run"), RobustRun):  # a subclass may set it before `__init__`, which resets it
             self._run.aggregator.state = dict(state)
 
     @property
@@ -507,10 +487,11 @@ class Robust(ForwardedAttributes, Strategy):
         replies = self._run.finish_step("train", replies)
         session = self._run.aggregator
         validator = self._run.reply_validator
-        valid, rejected = validator.validate_training(replies, self.weighted_by_key, session.operator, session.f)
+        valid, rejected = validator.validate_training(replies, self.weighted_by_key, self.operator, self.f)
         members = self._run.nodes.connected.difference(self._run.trail.set_aside) or None
         self._run.trail.members = session.members = members
-        result = session.aggregate_replies(server_round, valid, rejected, self, is_first)
+        with session.borrow_settings(self):
+            result = session.aggregate_replies(server_round, valid, rejected, self, is_first)
         log_verdict_at_end(self._run.trail)
         audit = self._run.nodes.complete_audit(result.audit, self._run.trail.set_aside)
         if "next_loss" in audit.basis and self._run.wrapped.may_change_step:
@@ -591,10 +572,8 @@ class Robust(ForwardedAttributes, Strategy):
     def _choose_private_aggregator(self, strategy: Strategy, aggregator: Any, has_f: bool) -> Any:
         return privacy.choose_private_aggregator(strategy, aggregator, has_f)
 
-    def _find_server_noise(
-        self, strategy: Strategy, operator: byzflow.Operator, conflicts: Sequence[str]
-    ) -> privacy.ServerNoise | None:
-        return privacy.find_server_noise(strategy, operator, conflicts)
+    def _find_server_noise(self, strategy: Strategy, conflicts: Sequence[str]) -> privacy.ServerNoise | None:
+        return privacy.find_server_noise(strategy, self.operator, conflicts)
 
     @property
     def _buffer_rule(self) -> str:
@@ -614,7 +593,8 @@ class Robust(ForwardedAttributes, Strategy):
             num_sampled = nodes.count_expected(self._run.trail.set_aside)
         elif self.rule.tolerates_fifth:
             num_sampled = nodes.count_without_dropouts(self._run.trail.set_aside)
-        runner.begin_round(num_sampled, nodes.num_members, self._run.rounds)
+        with runner.borrow_settings(self):
+            runner.begin_round(num_sampled, nodes.num_members, self._run.rounds)
         if len(self.audit) == 0:
             if self.rule.policy.rule:
                 log(INFO, "configure_train: %s", describe_choice(self.operator, self.rule.policy))
@@ -632,3 +612,11 @@ def get_run(strategy: Robust) -> RobustRun:
 
 def get_server_loss(strategy: Strategy) -> Callable[[ArrayRecord], Any] | None:
     return strategy._run.aggregator.server_loss if isinstance(strategy, Robust) else None
+
+
+def _reduce_part(part: object) -> tuple[Any, ...]:
+    return Robust._unpickle_part, pickles.pack_part(part)
+
+
+for _kind in pickles.PRIVATE_CLASSES:
+    copyreg.pickle(_kind, _reduce_part)
