@@ -19,7 +19,7 @@ from byzflow.errors import ArgumentError
 Function = TypeVar("Function", bound=Callable[..., Any])
 FIRST_VERSION = "0.1.0"
 _OLD_MODULES = {*MODULES, *(path.rpartition(".")[0] for path in PICKLED_CLASSES)}
-_OLD_PACKAGES = ("byzflow.gossip", "byzflow.federation.network")
+_OLD_PACKAGES = {module.rpartition(".")[0] for module in _OLD_MODULES}
 
 
 def warn_deprecated(old: str, new: str, since: str = FIRST_VERSION) -> None:
@@ -38,6 +38,8 @@ def find_successor(module: str, name: str) -> Any:
     """Return the successor of an old name in a module. Raises AttributeError for an unknown name."""
     if f"{module}.{name}" in PICKLED_CLASSES:
         return _import_name(PICKLED_CLASSES[f"{module}.{name}"])
+    if name == "__all__" and module in MODULES:  # for `from old import *`
+        return [public for public in dir(import_module(MODULES[module])) if not public.startswith("_")]
     path = NAMES.get(f"{module}.{name}") or (f"{MODULES[module]}.{name}" if module in MODULES else "")
     if not path or (name.startswith("__") and name.endswith("__")):
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
@@ -83,14 +85,8 @@ class _OldModuleFinder(Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         old = module.__name__
-
-        def get_attribute(name: str) -> Any:
-            if name == "__all__" and old in MODULES:  # for `from old import *`
-                return [public for public in dir(import_module(MODULES[old])) if not public.startswith("_")]
-            return find_successor(old, name)
-
         module.__doc__ = f"The old name of {MODULES[old]}." if old in MODULES else "Classes of old pickles."
-        module.__getattr__ = get_attribute  # type: ignore[method-assign]
+        keep_old_names(old)
 
 
 if not any(isinstance(finder, _OldModuleFinder) for finder in sys.meta_path):

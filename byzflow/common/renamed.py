@@ -28,7 +28,7 @@ MODULES_BY_VERSION: dict[str | None, dict[str, str]] = {
         "byzflow_flower.audit": "byzflow_flower.audit.round_audit",
         "byzflow_flower.gossip": "byzflow_flower.gossip.strategy",
         "byzflow_lightning.audit": "byzflow_lightning.reducer.step_audit",
-        "byzflow_lightning.gossip": "byzflow_lightning.gossip_training",
+        "byzflow_lightning.gossip": "byzflow_lightning.gossip.simulation.training",
     },
     "0.3.0": {
         "byzflow.federation.supervision": "byzflow.federation.runtime.supervision",
@@ -65,7 +65,17 @@ MODULES_BY_VERSION: dict[str | None, dict[str, str]] = {
         "byzflow_aggregators.stretch": "byzflow_aggregators.auto.stretch",
         "byzflow_aggregators.validation": "byzflow_aggregators.auto.validation",
         "byzflow_aggregators.vetted_mean": "byzflow_aggregators.auto.vetted_mean",
+        "byzflow_lightning.gossip_site": "byzflow_lightning.gossip",
+        "byzflow_lightning.gossip_site.other_callbacks": "byzflow_lightning.gossip.other_callbacks",
+        "byzflow_lightning.gossip_site.ranks": "byzflow_lightning.gossip.ranks",
+        "byzflow_lightning.gossip_site.run": "byzflow_lightning.gossip.run",
+        "byzflow_lightning.gossip_training": "byzflow_lightning.gossip.simulation.training",
+        "byzflow_lightning.peers": "byzflow_lightning.gossip.simulation",
+        "byzflow_lightning.peers.paused_fit": "byzflow_lightning.gossip.simulation.paused_fit",
+        "byzflow_lightning.peers.state_tree": "byzflow_lightning.gossip.simulation.state_tree",
+        "byzflow_lightning.peers.trainer_peer": "byzflow_lightning.gossip.simulation.trainer_peer",
         "byzflow_lightning.reducer.replicas.rendezvous": "byzflow_lightning.reducer.rendezvous",
+        "byzflow_lightning.robust_gossip": "byzflow_lightning.gossip.callback",
     },
 }
 """Version since which an old path warns -> old module -> new module.

@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     from byzflow_lightning.ddp.callback import RobustDDP as RobustDDP
     from byzflow_lightning.ddp.strategy import RobustDDPStrategy as RobustDDPStrategy
     from byzflow_lightning.flower.client import client_app as client_app
-    from byzflow_lightning.gossip_training import GossipTraining as GossipTraining
+    from byzflow_lightning.gossip.callback import RobustGossip as RobustGossip
+    from byzflow_lightning.gossip.simulation.training import GossipTraining as GossipTraining
     from byzflow_lightning.reducer.robust_reducer import RobustReducer as RobustReducer
-    from byzflow_lightning.robust_gossip import RobustGossip as RobustGossip
     from byzflow_lightning.virtual_workers.callback import VirtualWorkers as VirtualWorkers
     from byzflow_lightning.watch.rank_watch import RankWatch as RankWatch
 
@@ -25,8 +25,8 @@ __all__, _exported, __dir__ = export_lazily(
         "attacks.ddp": "AttackedDDP",
         "attacks.gossip": "AttackedGossip",
         "flower.client": "client_app",
-        "gossip_training": "GossipTraining",
-        "robust_gossip": "RobustGossip",
+        "gossip.simulation.training": "GossipTraining",
+        "gossip.callback": "RobustGossip",
         "watch.rank_watch": "RankWatch",
         "ddp.callback": "RobustDDP",
         "reducer.robust_reducer": "RobustReducer",

@@ -103,7 +103,7 @@ def test_imports_run_downwards():
         ("byzflow.topology.graph", "from byzflow.topology import varying"),
         ("byzflow_flower.arrays.npy", "from byzflow_flower import Robust"),
         ("byzflow_lightning.reducer.fsdp", "from byzflow_lightning.ddp import strategy"),
-        ("byzflow_lightning.flower.silent_trainers", "from byzflow_lightning.peers import paused_fit"),
+        ("byzflow_lightning.flower.silent_trainers", "import byzflow_lightning.gossip.simulation.paused_fit"),
     ],
 )
 def test_an_upward_import_is_found(module, code):

@@ -213,7 +213,7 @@ def test_no_subclass_overrides_a_private_name_of_its_base():
     classes = {kind for module in modules for kind in vars(module).values() if isinstance(kind, type)}
     assert {kind: names for kind in classes if (names := find_private_overrides(kind))} == {}
 
-    peers = import_module("byzflow_lightning.peers.trainer_peer")
+    peers = import_module("byzflow_lightning.gossip.simulation.trainer_peer")
     assert "_parameters" in find_private_overrides(type("Clash", (peers.TrainerPeer, torch.nn.Module), {}))
 
 

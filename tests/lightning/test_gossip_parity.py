@@ -22,8 +22,8 @@ from byzflow.federation import Checkpoint, Supervision
 from byzflow.learning.randomness import seed_global_rngs
 from byzflow.learning.trainer_needs import list_trainer_needs
 from byzflow_lightning import GossipTraining
-from byzflow_lightning.gossip_training import Peer
-from byzflow_lightning.peers.state_tree import decode_state_tree, encode_state_tree
+from byzflow_lightning.gossip.simulation.state_tree import decode_state_tree, encode_state_tree
+from byzflow_lightning.gossip.simulation.training import Peer
 from tests.lightning.model import CLASSES, FEATURES, make_blobs
 from tests.lightning.small_models import PACKAGES, make_loader, make_module, silence_lightning
 from tests.lightning.twins import modules

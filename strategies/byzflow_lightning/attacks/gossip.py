@@ -11,7 +11,7 @@ from torch import nn
 from byzflow.operators import Operator
 from byzflow.peers.attacked_peer import AttackedPeer
 from byzflow.peers.gossip_peer import GossipPeer
-from byzflow_lightning.robust_gossip import RobustGossip
+from byzflow_lightning.gossip.callback import RobustGossip
 
 
 class AttackedGossip(RobustGossip):

@@ -15,11 +15,11 @@ from byzflow.common.numerics import is_finite
 from byzflow.peers.gossip_peer import GossipPeer
 from byzflow.peers.module_warnings import format_names, list_changed, sample_arrays
 from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
-from byzflow_lightning.gossip_site.mixed_model import MixedModel
-from byzflow_lightning.gossip_site.optimizers import is_built_in, reset_broken_states, warn_of_copied_weights
-from byzflow_lightning.gossip_site.other_callbacks import DeferredAverage, find_callbacks, warn_of_changing_arrays
-from byzflow_lightning.gossip_site.patience import Patience
-from byzflow_lightning.gossip_site.ranks import Site
+from byzflow_lightning.gossip.mixed_model import MixedModel
+from byzflow_lightning.gossip.optimizers import is_built_in, reset_broken_states, warn_of_copied_weights
+from byzflow_lightning.gossip.other_callbacks import DeferredAverage, find_callbacks, warn_of_changing_arrays
+from byzflow_lightning.gossip.patience import Patience
+from byzflow_lightning.gossip.ranks import Site
 from byzflow_lightning.internals import get_averaged_model
 
 log = getLogger("byzflow")

@@ -21,8 +21,8 @@ from byzflow.learning.learner import Learner
 from byzflow.learning.model_vector import check_finite
 from byzflow_lightning import internals
 from byzflow_lightning.flower.silent_trainers import TrainerFactory, discard_output, silence
-from byzflow_lightning.peers.paused_fit import PausedFit, find_loader_generators, is_datamodule
-from byzflow_lightning.peers.state_tree import decode_state_tree, encode_state_tree
+from byzflow_lightning.gossip.simulation.paused_fit import PausedFit, find_loader_generators, is_datamodule
+from byzflow_lightning.gossip.simulation.state_tree import decode_state_tree, encode_state_tree
 
 PAIR_BATCH_SIZE = 64
 

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from byzflow.errors import ByzflowError, FederationError, SpecError
 from byzflow.peers.gossip_peer import SIGNAL_CHECK_S, GossipPeer, Host, set_host
 from byzflow.peers.module_state import ModuleState
-from byzflow_lightning.gossip_site.other_callbacks import find_callbacks
+from byzflow_lightning.gossip.other_callbacks import find_callbacks
 from byzflow_lightning.internals import raise_after_sigterm
 
 WAIT_LIMIT = timedelta(days=365)  # rank 0 has its own timeout, but may follow the other peers for many rounds

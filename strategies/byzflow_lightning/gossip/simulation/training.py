@@ -28,9 +28,9 @@ from byzflow.operators import Operator
 from byzflow.registry.auto import names_auto
 from byzflow.topology.topology import Source
 from byzflow_lightning.flower.silent_trainers import TrainerFactory, find_lightning_package
+from byzflow_lightning.gossip.simulation.paused_fit import is_datamodule
+from byzflow_lightning.gossip.simulation.trainer_peer import FitFailed, FitPlan, TrainerPeer, has_several_loaders
 from byzflow_lightning.internals import check_lightning
-from byzflow_lightning.peers.paused_fit import is_datamodule
-from byzflow_lightning.peers.trainer_peer import FitFailed, FitPlan, TrainerPeer, has_several_loaders
 
 log = getLogger("byzflow")
 

@@ -15,9 +15,9 @@ from byzflow.operators import Operator
 from byzflow.peers.gossip_peer import DEFAULT_TIMEOUT_S, GossipPeer
 from byzflow.peers.module_state import list_patterns
 from byzflow.verdicts.verdict import Verdict
-from byzflow_lightning.gossip_site.other_callbacks import find_callbacks
-from byzflow_lightning.gossip_site.ranks import check_strategy
-from byzflow_lightning.gossip_site.run import PROGRESS_KEY, UNMIXED_KEY, GossipRun
+from byzflow_lightning.gossip.other_callbacks import find_callbacks
+from byzflow_lightning.gossip.ranks import check_strategy
+from byzflow_lightning.gossip.run import PROGRESS_KEY, UNMIXED_KEY, GossipRun
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.checks import check_positive_int
 

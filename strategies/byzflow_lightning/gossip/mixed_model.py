@@ -15,7 +15,7 @@ from byzflow.common.numerics import is_finite
 from byzflow.errors import ModelError
 from byzflow.peers.module_state import State, hash_rounded, view_bits
 from byzflow.peers.module_warnings import format_names, list_changed, sample_arrays
-from byzflow_lightning.gossip_site.ranks import Site
+from byzflow_lightning.gossip.ranks import Site
 
 log = getLogger("byzflow")
 MAX_ROUNDING_RATIO = 0.01  # of a round's update; hooks that undo their own change leave less

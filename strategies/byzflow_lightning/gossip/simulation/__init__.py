@@ -1,0 +1,1 @@
+"""`GossipTraining`, which simulates all peers, each with a Trainer of its own."""
