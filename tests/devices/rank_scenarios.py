@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader
 
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
 from byzflow_lightning.reducer import collectives
-from byzflow_lightning.reducer.buffers import BufferAgreement
+from byzflow_lightning.reducer.buffers.agreement import BufferAgreement
 from byzflow_lightning.reducer.host import side_group
 from tests.devices.rank_errors import lose_one_device, train_with_bad_labels
 from tests.devices.rank_waits import ClassifierWithBuffers, LoggingClassifier, count_waits, make_fsdp2_options

@@ -10,8 +10,10 @@ import torch
 from torch import nn
 
 from byzflow_lightning import RobustReducer
-from byzflow_lightning.reducer import buffers, flat_parts, messages, rendezvous
-from byzflow_lightning.reducer.statistics_mean import StatisticsMean
+from byzflow_lightning.reducer import messages, rendezvous
+from byzflow_lightning.reducer.buffers import agreement as buffers
+from byzflow_lightning.reducer.buffers import flat_parts
+from byzflow_lightning.reducer.buffers.statistics_mean import StatisticsMean
 from tests.lightning.rank_training import disable_local_links, get_rank, get_world_size, is_equal_on_all_ranks
 from tests.lightning.ranks import silence_logs
 

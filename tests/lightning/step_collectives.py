@@ -15,9 +15,9 @@ from torch.utils.data import DataLoader
 
 from byzflow.common.torch_internals import allow_sync_batch_norm_on_cpu
 from byzflow_lightning import RobustDDP, RobustReducer
+from byzflow_lightning.reducer.buffers.sync_batch_norm import SyncSettings, protect_sync_batch_norm
 from byzflow_lightning.reducer.host import local_links
 from byzflow_lightning.reducer.program_collectives import listen_to_collectives
-from byzflow_lightning.reducer.sync_batch_norm import SyncSettings, protect_sync_batch_norm
 from tests.lightning.ddp_scenarios import capture_log_lines
 from tests.lightning.model import Net, make_blobs
 from tests.lightning.rank_training import build_seeded, fit_on_ranks, get_rank, get_rank_device, get_world_size

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 import byzflow_lightning
 from byzflow_lightning import RobustReducer
 from byzflow_lightning.ddp.hooks import do_nothing
-from byzflow_lightning.reducer.buffers import BufferAgreement
+from byzflow_lightning.reducer.buffers.agreement import BufferAgreement
 
 SOURCE = str(Path(byzflow_lightning.__file__).parent)
 LOOKUPS = ("id", "items")  # which list the parameters and buffers, in nanoseconds

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from byzflow_lightning.reducer.statistics_mean import MAX_GAP_RATIO, StatisticsMean
+from byzflow_lightning.reducer.buffers.statistics_mean import MAX_GAP_RATIO, StatisticsMean
 from tests.lightning.shared_ranks import run_scenario_once
 from tests.lightning.twins.skewed import EPOCHS, FAULTS, INPUT_FAULTS, collect_metric_report, make_skewed_features
 from tests.tiers import weekly_case, weekly_except

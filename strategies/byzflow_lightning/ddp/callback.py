@@ -18,7 +18,7 @@ from byzflow_lightning.ddp.strategy import MAX_ERRORS, RobustRanks
 from byzflow_lightning.ddp.subclasses import convert_launcher, convert_strategy
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.auto_choice import fill_defaults
-from byzflow_lightning.reducer.buffers import BufferRule
+from byzflow_lightning.reducer.buffers.agreement import BufferRule
 from byzflow_lightning.reducer.checks import check_choice, check_positive_int
 from byzflow_lightning.reducer.collectives import Trust
 from byzflow_lightning.reducer.plain_state import select_settings

@@ -34,7 +34,7 @@ from byzflow_lightning.ddp.reports import AuditLogger
 from byzflow_lightning.ddp.run_agreement import RunAgreement
 from byzflow_lightning.ddp.subclasses import convert_launcher, register_strategy_class
 from byzflow_lightning.packages import INSTALLED_PACKAGES
-from byzflow_lightning.reducer.buffers import BufferRule
+from byzflow_lightning.reducer.buffers.agreement import BufferRule
 from byzflow_lightning.reducer.checks import check_choice, check_optimizers, check_positive_int
 from byzflow_lightning.reducer.collectives import Trust
 from byzflow_lightning.reducer.faults.fault_log import begin_training, record_ending

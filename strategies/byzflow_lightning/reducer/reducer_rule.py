@@ -18,12 +18,12 @@ from byzflow.errors import NeedsWholeRows
 from byzflow.registry.policies import NAMED, Policy
 from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_lightning.reducer.auto_choice import AutoChoice, log_choice
-from byzflow_lightning.reducer.buffers import BufferAgreement
+from byzflow_lightning.reducer.buffers.agreement import BufferAgreement
+from byzflow_lightning.reducer.buffers.statistics_mean import Histories
+from byzflow_lightning.reducer.buffers.sync_batch_norm import SyncSettings, choose_min_local_batch_size
 from byzflow_lightning.reducer.checkpoint import CheckpointStates
 from byzflow_lightning.reducer.faults.fault_log import identify_devices
 from byzflow_lightning.reducer.faults.reduction_monitor import ReductionMonitor
-from byzflow_lightning.reducer.statistics_mean import Histories
-from byzflow_lightning.reducer.sync_batch_norm import SyncSettings, choose_min_local_batch_size
 
 log = getLogger("byzflow_lightning")
 STORED_STATISTICS = "auto_statistics"

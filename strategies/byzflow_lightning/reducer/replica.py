@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from byzflow.common import torch_internals
 from byzflow.errors import SpecError
 from byzflow_lightning.internals import unwrap_fabric_module
-from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
+from byzflow_lightning.reducer.buffers.agreement import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.overlap import Overlap, make_future
 from byzflow_lightning.reducer.program_collectives import hide_collectives
 from byzflow_lightning.reducer.reduction import RankStatus, Reduction

@@ -30,7 +30,8 @@ from byzflow_lightning import deprecated
 from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer import checks, plain_state
 from byzflow_lightning.reducer.auto_choice import AutoChoice, fill_defaults, warn_of_default
-from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
+from byzflow_lightning.reducer.buffers.agreement import BufferAgreement, BufferRule
+from byzflow_lightning.reducer.buffers.sync_batch_norm import protect_sync_batch_norm
 from byzflow_lightning.reducer.collectives import Trust
 from byzflow_lightning.reducer.deferred import DeferredReduction
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, begin_training, judge_ranks
@@ -47,7 +48,6 @@ from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, crea
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
 from byzflow_lightning.reducer.step_audit import NONFINITE, Record, StepAudit, create_record
 from byzflow_lightning.reducer.step_ending import NO_SCALE_WITH_FSDP, Model, StepEnding
-from byzflow_lightning.reducer.sync_batch_norm import protect_sync_batch_norm
 
 log = getLogger("byzflow_lightning")
 # The attributes that a pickle or a copy builds anew. All others are settings, or belong to a subclass.

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from byzflow import Aggregation
 from byzflow.common import torch_internals
 from byzflow.errors import RowsError, SpecError
-from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
+from byzflow_lightning.reducer.buffers.agreement import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.checks import check_all_parameters_reduced
 from byzflow_lightning.reducer.collectives import Shards, all_gather_rows, gather_on_host, round_up_to_multiple
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device, get_device_mesh

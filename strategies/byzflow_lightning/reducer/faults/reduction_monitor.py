@@ -25,7 +25,7 @@ from byzflow.errors import SpecError
 from byzflow.layout import Layout
 from byzflow.operators import Exclusion, reads_sketch
 from byzflow.rows import Rows
-from byzflow_lightning.reducer.buffers import BufferAgreement
+from byzflow_lightning.reducer.buffers.agreement import BufferAgreement
 from byzflow_lightning.reducer.collectives import Shards, gather_on_first_host, gather_on_host
 from byzflow_lightning.reducer.faults.biases import BiasLog
 from byzflow_lightning.reducer.faults.exclusions import ClippingLog, ExclusionLog, HistoryEvidence, select_strongest

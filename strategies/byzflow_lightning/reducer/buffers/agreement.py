@@ -31,23 +31,23 @@ from byzflow.common.torch_internals import get_own_buffers, is_batch_or_instance
 from byzflow.errors import RowsError
 from byzflow.rows import Shifted
 from byzflow_lightning.reducer import rendezvous
-from byzflow_lightning.reducer.collectives import gather_on_host
-from byzflow_lightning.reducer.flat_parts import MAX_GATHERED_BYTES, FlatPart
-from byzflow_lightning.reducer.fsdp import get_compute_device
-from byzflow_lightning.reducer.host.buffer_copies import (
+from byzflow_lightning.reducer.buffers.buffer_copies import (
     MAX_SMALL_BYTES,
     BufferCopies,
     Tensors,
     is_bitwise_equal,
     is_dense,
 )
+from byzflow_lightning.reducer.buffers.flat_buffers import FlatBuffers
+from byzflow_lightning.reducer.buffers.flat_parts import MAX_GATHERED_BYTES, FlatPart
+from byzflow_lightning.reducer.buffers.module_tree import ModuleTree
+from byzflow_lightning.reducer.buffers.nonfinite_buffers import compute_distances, filter_finite_ranks
+from byzflow_lightning.reducer.buffers.statistics_mean import Histories, StatisticsMean
+from byzflow_lightning.reducer.collectives import gather_on_host
+from byzflow_lightning.reducer.fsdp import get_compute_device
 from byzflow_lightning.reducer.host.copies import view_as_bytes
-from byzflow_lightning.reducer.host.flat_buffers import FlatBuffers
 from byzflow_lightning.reducer.host.side_group import compute_maximum
 from byzflow_lightning.reducer.messages import DTYPES, exchange_messages, exchange_with_rows, transpose_tables
-from byzflow_lightning.reducer.module_tree import ModuleTree
-from byzflow_lightning.reducer.nonfinite_buffers import compute_distances, filter_finite_ranks
-from byzflow_lightning.reducer.statistics_mean import Histories, StatisticsMean
 
 log = getLogger("byzflow_lightning")
 BufferRule = Literal["select", "median"] | None

@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from byzflow import Operator
 from byzflow.aggregation.sender_history import declares_history
 from byzflow.errors import ModelError
-from byzflow_lightning.reducer import statistics_mean
+from byzflow_lightning.reducer.buffers.statistics_mean import PEAK_DECAY as STATISTICS_PEAK_DECAY
 from byzflow_lightning.reducer.collectives import all_gather_rows
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.program_collectives import hide_collectives, note_collective
@@ -73,7 +73,7 @@ class DeviationHistory:
         values = np.nan_to_num(np.ravel(last.read().tolist()), posinf=0.0)
         reference = np.sort(values)[-1 - f] + self._slack + eps
         recorded = np.minimum(values, MAX_RECORDED_RATIO * reference)
-        self._peaks = np.maximum(statistics_mean.PEAK_DECAY * self._peaks, recorded)
+        self._peaks = np.maximum(STATISTICS_PEAK_DECAY * self._peaks, recorded)
         self._slack = PEAK_SHARE * float(np.sort(self._peaks)[-1 - f])
         return eps + self._slack
 

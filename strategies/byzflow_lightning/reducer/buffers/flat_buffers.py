@@ -14,7 +14,7 @@ from torch import Tensor
 
 from byzflow.common.torch_internals import copy_tensors, flatten_tensors
 from byzflow.layout import send_to_device
-from byzflow_lightning.reducer.host.buffer_copies import Tensors, is_dense
+from byzflow_lightning.reducer.buffers.buffer_copies import Tensors, is_dense
 from byzflow_lightning.reducer.host.copies import HostCopy, view_as_bytes
 
 _get_dtype_and_shape = attrgetter("dtype", "shape")

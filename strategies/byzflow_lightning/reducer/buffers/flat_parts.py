@@ -14,10 +14,10 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow_lightning.reducer.buffers.flat_buffers import FlatBuffers
+from byzflow_lightning.reducer.buffers.statistics_mean import EVERY_RANK
 from byzflow_lightning.reducer.collectives import gather_on_host, round_up_to_multiple
 from byzflow_lightning.reducer.host.copies import view_as_bytes
-from byzflow_lightning.reducer.host.flat_buffers import FlatBuffers
-from byzflow_lightning.reducer.statistics_mean import EVERY_RANK
 
 # Up to this size of all ranks' vectors together, a further call costs more than their bytes.
 MAX_GATHERED_BYTES = 1 << 16
