@@ -16,7 +16,7 @@ from torch.nn.functional import normalize
 from benchmarks.lightning.tasks import Samples
 from byzflow import Operator
 from byzflow.engine.sketch import SIGN_PERIOD, Placement, list_bucket_starts, make_signs, place_rows
-from byzflow_lightning.reducer.rank_history import list_excluded_rows
+from byzflow_lightning.reducer.exchange.rank_history import list_excluded_rows
 
 GradientFault = Callable[[Tensor, torch.Generator], Tensor]
 ATTACK_NORMS = (0.5, 0.8, 1.2, 1.9, 3.5, 8.0, 25.0)  # as multiples of the median honest norm

@@ -75,12 +75,23 @@ MODULES_BY_VERSION: dict[str | None, dict[str, str]] = {
         "byzflow_lightning.peers.state_tree": "byzflow_lightning.gossip.simulation.state_tree",
         "byzflow_lightning.peers.trainer_peer": "byzflow_lightning.gossip.simulation.trainer_peer",
         "byzflow_lightning.reducer.buffers": "byzflow_lightning.reducer.buffers.agreement",
+        "byzflow_lightning.reducer.checkpoint": "byzflow_lightning.reducer.exchange.checkpoint",
+        "byzflow_lightning.reducer.collectives": "byzflow_lightning.reducer.exchange.collectives",
         "byzflow_lightning.reducer.flat_parts": "byzflow_lightning.reducer.buffers.flat_parts",
+        "byzflow_lightning.reducer.gradient_buffer": "byzflow_lightning.reducer.exchange.gradient_buffer",
+        "byzflow_lightning.reducer.gradient_changes": "byzflow_lightning.reducer.exchange.gradient_changes",
         "byzflow_lightning.reducer.host.buffer_copies": "byzflow_lightning.reducer.buffers.buffer_copies",
         "byzflow_lightning.reducer.host.flat_buffers": "byzflow_lightning.reducer.buffers.flat_buffers",
+        "byzflow_lightning.reducer.loss_scale": "byzflow_lightning.reducer.exchange.loss_scale",
         "byzflow_lightning.reducer.module_tree": "byzflow_lightning.reducer.buffers.module_tree",
         "byzflow_lightning.reducer.nonfinite_buffers": "byzflow_lightning.reducer.buffers.nonfinite_buffers",
+        "byzflow_lightning.reducer.overlap": "byzflow_lightning.reducer.exchange.overlap",
+        "byzflow_lightning.reducer.rank_history": "byzflow_lightning.reducer.exchange.rank_history",
+        "byzflow_lightning.reducer.reduction": "byzflow_lightning.reducer.exchange.reduction",
+        "byzflow_lightning.reducer.replica": "byzflow_lightning.reducer.exchange.replica",
         "byzflow_lightning.reducer.replicas.rendezvous": "byzflow_lightning.reducer.rendezvous",
+        "byzflow_lightning.reducer.shard_check": "byzflow_lightning.reducer.exchange.shard_check",
+        "byzflow_lightning.reducer.shard_reducer": "byzflow_lightning.reducer.exchange.shard_reducer",
         "byzflow_lightning.reducer.statistics_mean": "byzflow_lightning.reducer.buffers.statistics_mean",
         "byzflow_lightning.reducer.sync_batch_norm": "byzflow_lightning.reducer.buffers.sync_batch_norm",
         "byzflow_lightning.robust_gossip": "byzflow_lightning.gossip.callback",
@@ -134,6 +145,22 @@ NAMES_BY_VERSION: dict[str | None, dict[str, str]] = {
         "byzflow.topology.analysis.lambda2": "byzflow.topology.analysis.compute_lambda2",
         "byzflow.topology.analysis.mu2": "byzflow.topology.analysis.compute_mu2",
         "byzflow_lightning.strategy.Hook": "byzflow_lightning.ddp.hooks.Hook",
+    },
+    None: {
+        "byzflow_lightning.reducer.collectives.MAX_GATHERED_SUM_BYTES": (
+            "byzflow_lightning.reducer.gathers.MAX_GATHERED_SUM_BYTES"
+        ),
+        "byzflow_lightning.reducer.collectives.MAX_SIDE_GROUP_BYTES": (
+            "byzflow_lightning.reducer.gathers.MAX_SIDE_GROUP_BYTES"
+        ),
+        "byzflow_lightning.reducer.collectives.MAX_SMALL_BYTES": "byzflow_lightning.reducer.gathers.MAX_SMALL_BYTES",
+        "byzflow_lightning.reducer.collectives.gather_on_first_host": (
+            "byzflow_lightning.reducer.gathers.gather_on_first_host"
+        ),
+        "byzflow_lightning.reducer.collectives.gather_on_host": "byzflow_lightning.reducer.gathers.gather_on_host",
+        "byzflow_lightning.reducer.collectives.transpose_on_host": (
+            "byzflow_lightning.reducer.gathers.transpose_on_host"
+        ),
     },
 }
 """The same for single names, where the successor of the old module does not have the name."""

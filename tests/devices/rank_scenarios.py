@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
-from byzflow_lightning.reducer import collectives
+from byzflow_lightning.reducer import gathers
 from byzflow_lightning.reducer.buffers.agreement import BufferAgreement
 from byzflow_lightning.reducer.host import side_group
 from tests.devices.rank_errors import lose_one_device, train_with_bad_labels
@@ -175,7 +175,7 @@ def break_gloo_side_group():
 @contextmanager
 def use_only_gloo():
     """The group is gloo, and each message counts as a large one."""
-    with report_backend_as_gloo(), mock.patch.object(collectives, "MAX_SMALL_BYTES", 0):
+    with report_backend_as_gloo(), mock.patch.object(gathers, "MAX_SMALL_BYTES", 0):
         yield
 
 

@@ -19,7 +19,7 @@ import byzflow
 from byzflow.errors import ByzflowError, NotEnoughSenders, SpecError
 from byzflow_attacks.poisoned_data import label_flip
 from byzflow_lightning import AttackedDDP, RankWatch, RobustDDP, VirtualWorkers
-from byzflow_lightning.reducer.rank_history import list_excluded_rows
+from byzflow_lightning.reducer.exchange.rank_history import list_excluded_rows
 from tests.lightning.rank_training import QUIET_OPTIONS, get_rank, make_float16_options, make_shared_folder
 
 RANKS = 4

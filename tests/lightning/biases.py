@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 import byzflow
 from byzflow_lightning import RobustDDP, RobustReducer
-from byzflow_lightning.reducer import collectives
+from byzflow_lightning.reducer import gathers
 from tests.lightning.ddp_scenarios import capture_log_lines
 from tests.lightning.rank_training import disable_local_links, fit_on_ranks, get_rank
 from tests.lightning.twins.harness import gather_from_ranks, list_differences
@@ -117,11 +117,11 @@ def sum_with_and_without_a_sketch():
     place = dist.group.WORLD, torch.device("cpu")
     answers = []
     for limit in (0, 1 << 20):
-        with disable_local_links(), mock.patch.object(collectives, "MAX_GATHERED_SUM_BYTES", limit):
+        with disable_local_links(), mock.patch.object(gathers, "MAX_GATHERED_SUM_BYTES", limit):
             for size in (1, 29, 1121):
-                joint = collectives.sum_on_host(numbers.clone(), *place, appended=len(numbers) - size)
-                answers.append(torch.equal(joint[:size], collectives.sum_on_host(numbers[:size].clone(), *place)))
-                answers.append(torch.allclose(joint, collectives.sum_on_host(numbers.clone(), *place)))
+                joint = gathers.sum_on_host(numbers.clone(), *place, appended=len(numbers) - size)
+                answers.append(torch.equal(joint[:size], gathers.sum_on_host(numbers[:size].clone(), *place)))
+                answers.append(torch.allclose(joint, gathers.sum_on_host(numbers.clone(), *place)))
     return answers
 
 

@@ -32,7 +32,8 @@ from byzflow import make_verdict
 from byzflow.errors import ByzflowError
 from byzflow_lightning import RankWatch, RobustDDP, RobustDDPStrategy, RobustReducer
 from byzflow_lightning.ddp import checks, termination
-from byzflow_lightning.reducer import collectives as exchange
+from byzflow_lightning.reducer import gathers
+from byzflow_lightning.reducer.exchange import collectives
 from byzflow_lightning.reducer.host import local_links
 from tests.lightning.model import Net, NetWithAttacker, make_blobs
 from tests.lightning.rank_training import (
@@ -102,7 +103,7 @@ def exchange_large_gradients() -> dict[str, Any]:
     fit_on_ranks(modules[0], {}, {}, RobustDDP("momentum | median"))
     with (
         mock.patch.multiple(dist, isend=isend, irecv=irecv, gather=gather),
-        mock.patch.object(exchange, "MAX_SMALL_BYTES", 0),
+        mock.patch.object(gathers, "MAX_SMALL_BYTES", 0),
     ):
         trainer = fit_on_ranks(modules[1], {}, {}, RobustDDP("momentum | median"))
         trainer.save_checkpoint(Path(make_shared_folder(), "large.ckpt"))
@@ -163,7 +164,7 @@ def train_on_bad_batches() -> dict[str, Any]:
 
 def train_with_falsified_shard() -> dict[str, Any]:
     """The last rank falsifies whatever it is to share: its part of the result, or its gradient where it has no part."""
-    honest = exchange.start_all_gather
+    honest = gathers.start_all_gather
 
     def gather_falsified_shard(row: torch.Tensor, own_shard: torch.Tensor, group: Any) -> list[Any]:
         if get_rank() == get_world_size() - 1 and own_shard.is_floating_point():
@@ -173,7 +174,11 @@ def train_with_falsified_shard() -> dict[str, Any]:
     reports: dict[str, Any] = {}
     for trust in ("shard", "gather"):
         module = build_seeded(Net)
-        with disable_overlap(), mock.patch.object(exchange, "start_all_gather", gather_falsified_shard):
+        with (
+            disable_overlap(),
+            mock.patch.object(gathers, "start_all_gather", gather_falsified_shard),
+            mock.patch.object(collectives, "start_all_gather", gather_falsified_shard),
+        ):
             fit_on_ranks(module, {}, {"max_epochs": 3}, RobustDDP("median", f=1, trust=trust))
         reports[trust] = {"accuracy": module.accuracy(), "largest": float(flatten_parameters(module).abs().max())}
     return reports
@@ -302,13 +307,13 @@ def compare_sockets_with_gloo() -> dict[str, Any]:
     def sum_and_train() -> tuple[bool, list[torch.Tensor]]:
         generator = torch.Generator().manual_seed(get_rank())
         parts = [torch.randn(size, dtype=torch.float64, generator=generator) for size in (1, 7, 16, 21, 4099)]
-        sums = [exchange.sum_on_host(part, group, device) for part in parts]
+        sums = [gathers.sum_on_host(part, group, device) for part in parts]
         fit_on_ranks(module := build_seeded(partial(NetWithMisscaledInputs, 16)), {}, {"max_epochs": 2}, RobustDDP(f=1))
         return local_links.get_local_links(group, device) is not None, [*sums, *module.state_dict().values()]
 
     has_links, expected = sum_and_train()
     elsewhere = mock.patch.object(local_links, "_get_user", side_effect=OSError) if get_rank() == 3 else nullcontext()
-    always_ring = mock.patch.object(exchange, "MAX_GATHERED_SUM_BYTES", 0)
+    always_ring = mock.patch.object(gathers, "MAX_GATHERED_SUM_BYTES", 0)
     with mock.patch.object(local_links, "_LINKS", WeakKeyDictionary()), elsewhere, always_ring:
         keeps_links, actual = sum_and_train()
     return {"links": [has_links, keeps_links], "equal": all(map(torch.equal, expected, actual))}
@@ -374,7 +379,7 @@ def compare_layerwise_rules() -> dict[str, Any]:
             reducer.attach(model, overlap=True)
             x = torch.randn(4, 5, generator=torch.Generator().manual_seed(get_rank()))
             own = torch.autograd.grad(model.module(x).square().sum(), list(model.parameters()))
-            layers = [exchange.all_gather_rows(gradient.flatten(), dist.group.WORLD) for gradient in own]
+            layers = [gathers.all_gather_rows(gradient.flatten(), dist.group.WORLD) for gradient in own]
             model(x).square().sum().backward()
             expected = reducer.aggregator.explain(list(zip(*layers, strict=True)))
             audit = reducer.reduce(torch.optim.SGD(model.parameters()))

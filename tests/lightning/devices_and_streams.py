@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import byzflow
 from byzflow_lightning import RobustDDP, RobustReducer
-from byzflow_lightning.reducer.collectives import Shards
+from byzflow_lightning.reducer.exchange.collectives import Shards
 from tests.lightning.ddp_scenarios import capture_log_lines
 from tests.lightning.rank_training import (
     build_seeded,

@@ -30,8 +30,8 @@ from byzflow.common.fault_file import read_faults
 from byzflow.errors import NotEnoughSenders, SpecError
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
 from byzflow_lightning.reducer import reducer_rule
-from byzflow_lightning.reducer.collectives import all_gather_rows
 from byzflow_lightning.reducer.faults.reduction_monitor import MIN_CUTS, RARE_SAMPLES_RULE
+from byzflow_lightning.reducer.gathers import all_gather_rows
 from tests.lightning import sharded
 from tests.lightning.ddp_scenarios import capture_log_lines
 from tests.lightning.rank_training import fit_on_ranks, get_rank, get_world_size

@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader, Dataset
 from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
 from byzflow.errors import ByzflowError
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
-from byzflow_lightning.reducer.collectives import all_gather_rows
+from byzflow_lightning.reducer.gathers import all_gather_rows
 from tests.lightning.model import CLASSES, FEATURES, make_blobs
 from tests.lightning.rank_training import QUIET_OPTIONS, get_rank, get_world_size, make_shared_folder
 from tests.lightning.ranks import silence_logs

@@ -7,7 +7,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from byzflow.errors import SpecError
 from byzflow_lightning import RobustReducer
-from byzflow_lightning.reducer import replica
+from byzflow_lightning.reducer.exchange import replica
 
 pytestmark = pytest.mark.usefixtures("single_rank_group")
 

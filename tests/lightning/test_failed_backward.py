@@ -11,8 +11,8 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from byzflow_lightning.ddp.failed_backward import BackwardTracker, clear_error_frames
 from byzflow_lightning.ddp.loader_workers import WorkerWatch
 from byzflow_lightning.ddp.loaders import BatchSource
-from byzflow_lightning.reducer.collectives import Shards
-from byzflow_lightning.reducer.overlap import Overlap
+from byzflow_lightning.reducer.exchange.collectives import Shards
+from byzflow_lightning.reducer.exchange.overlap import Overlap
 
 
 class DoublingFunction(torch.autograd.Function):

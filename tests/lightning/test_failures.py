@@ -8,7 +8,7 @@ import torch
 
 from byzflow.aggregation.sender_history import COLUMNS
 from byzflow_lightning import RobustDDP
-from byzflow_lightning.reducer.checkpoint import STORED_HISTORY
+from byzflow_lightning.reducer.exchange.checkpoint import STORED_HISTORY
 from tests.lightning.failures import SETUPS
 from tests.lightning.twins.harness import list_differences
 

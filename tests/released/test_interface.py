@@ -221,5 +221,5 @@ def test_old_names_have_successors() -> None:
         for name, value in vars(successor).items():
             if callable(value) and not name.startswith("_") and f"{old}.{name}" not in NAMES:
                 assert getattr(import_module(old), name) is value
-    for old in NAMES:
-        assert callable(resolve_name(old))
+    for old, new in NAMES.items():
+        assert resolve_name(old) is resolve_name(new)

@@ -12,9 +12,9 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from byzflow.errors import SpecError
-from byzflow_lightning.reducer.overlap import make_future
+from byzflow_lightning.reducer.exchange.overlap import make_future
+from byzflow_lightning.reducer.exchange.replica import ReduceBucket
 from byzflow_lightning.reducer.program_collectives import hide_collectives
-from byzflow_lightning.reducer.replica import ReduceBucket
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
 ChangeGradient = Callable[[dict[Tensor, Tensor]], None]

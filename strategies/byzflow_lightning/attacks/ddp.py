@@ -24,7 +24,7 @@ from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
 from byzflow_lightning.ddp.loaders import MissingBatch
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.checks import check_model
-from byzflow_lightning.reducer.collectives import gather_on_host
+from byzflow_lightning.reducer.gathers import gather_on_host
 from byzflow_lightning.reducer.plain_state import select_settings
 from byzflow_lightning.virtual_workers.backdoor import Trigger, make_trigger
 from byzflow_lightning.virtual_workers.rank_states import copy_to_device

@@ -20,7 +20,7 @@ from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.auto_choice import fill_defaults
 from byzflow_lightning.reducer.buffers.agreement import BufferRule
 from byzflow_lightning.reducer.checks import check_choice, check_positive_int
-from byzflow_lightning.reducer.collectives import Trust
+from byzflow_lightning.reducer.exchange.collectives import Trust
 from byzflow_lightning.reducer.plain_state import select_settings
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY
 from byzflow_lightning.reducer.robust_reducer import RobustReducer

@@ -8,7 +8,7 @@ from typing import Any
 from byzflow import Operator
 from byzflow.errors import SpecError
 from byzflow_lightning import internals
-from byzflow_lightning.reducer.gradient_buffer import list_trainable_parameters
+from byzflow_lightning.reducer.exchange.gradient_buffer import list_trainable_parameters
 
 log = getLogger("byzflow_lightning")
 SUPPORTED_STRATEGIES = {"DDPStrategy", "FSDPStrategy", "ModelParallelStrategy"}

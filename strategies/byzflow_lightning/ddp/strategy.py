@@ -36,12 +36,12 @@ from byzflow_lightning.ddp.subclasses import convert_launcher, register_strategy
 from byzflow_lightning.packages import INSTALLED_PACKAGES
 from byzflow_lightning.reducer.buffers.agreement import BufferRule
 from byzflow_lightning.reducer.checks import check_choice, check_optimizers, check_positive_int
-from byzflow_lightning.reducer.collectives import Trust
+from byzflow_lightning.reducer.exchange.collectives import Trust
+from byzflow_lightning.reducer.exchange.loss_scale import copy_scale, note_scaler
 from byzflow_lightning.reducer.faults.fault_log import begin_training, record_ending
 from byzflow_lightning.reducer.faults.lasting_error import is_group_error, is_lasting_error
 from byzflow_lightning.reducer.faults.reduction_monitor import WEIGH_EVERY_STEPS
 from byzflow_lightning.reducer.fsdp import is_sharded
-from byzflow_lightning.reducer.loss_scale import copy_scale, note_scaler
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 

@@ -16,7 +16,7 @@ from byzflow.errors import SpecError
 from byzflow_lightning import batches, internals
 from byzflow_lightning.flower import optimizer_state
 from byzflow_lightning.packages import Callback
-from byzflow_lightning.reducer.gradient_buffer import list_trainable_parameters
+from byzflow_lightning.reducer.exchange.gradient_buffer import list_trainable_parameters
 
 
 class LoadArrays(Callback):

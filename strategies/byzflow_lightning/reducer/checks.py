@@ -14,7 +14,7 @@ from byzflow import Aggregation, Operator
 from byzflow.aggregation.rank_checks import WHOLE_GRADIENTS, check_fsdp_aggregator
 from byzflow.common import torch_internals
 from byzflow.errors import ByzflowError, NeedsWholeRows, NotEnoughSenders, SpecError
-from byzflow_lightning.reducer.collectives import Aggregate, Trust, aggregate_gathered, aggregate_sharded
+from byzflow_lightning.reducer.exchange.collectives import Aggregate, Trust, aggregate_gathered, aggregate_sharded
 
 
 def check_choice(name: str, value: Any, *choices: str) -> None:

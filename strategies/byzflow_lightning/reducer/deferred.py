@@ -11,14 +11,14 @@ from typing import Any, TypeGuard
 from torch import Tensor
 from torch.optim import Optimizer
 
+from byzflow_lightning.reducer.exchange.gradient_buffer import GradientBuffer, list_trainable_parameters
+from byzflow_lightning.reducer.exchange.gradient_changes import CHANGED_GRADIENTS, ChangeWatch
+from byzflow_lightning.reducer.exchange.loss_scale import MIN_PLAUSIBLE_SCALE, Scale, ScalerWatch
+from byzflow_lightning.reducer.exchange.rank_history import list_excluded_rows
+from byzflow_lightning.reducer.exchange.reduction import RankStatus, Reduction
+from byzflow_lightning.reducer.exchange.replica import Replica
 from byzflow_lightning.reducer.faults.reduction_monitor import OVERFLOW
-from byzflow_lightning.reducer.gradient_buffer import GradientBuffer, list_trainable_parameters
-from byzflow_lightning.reducer.gradient_changes import CHANGED_GRADIENTS, ChangeWatch
-from byzflow_lightning.reducer.loss_scale import MIN_PLAUSIBLE_SCALE, Scale, ScalerWatch
-from byzflow_lightning.reducer.rank_history import list_excluded_rows
 from byzflow_lightning.reducer.reducer_rule import ReducerRule
-from byzflow_lightning.reducer.reduction import RankStatus, Reduction
-from byzflow_lightning.reducer.replica import Replica
 from byzflow_lightning.reducer.step_audit import StepAudit, rejects_all_ranks
 
 log = getLogger("byzflow_lightning")

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from byzflow_lightning.reducer.collectives import gather_on_host, transpose_on_host
+from byzflow_lightning.reducer.gathers import gather_on_host, transpose_on_host
 
 FIRST_TRANSFER_BYTES = 1 << 10  # usually enough
 MIN_LIMIT_BYTES = 1 << 20  # any rank may send this much

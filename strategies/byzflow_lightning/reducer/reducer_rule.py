@@ -21,7 +21,7 @@ from byzflow_lightning.reducer.auto_choice import AutoChoice, log_choice
 from byzflow_lightning.reducer.buffers.agreement import BufferAgreement
 from byzflow_lightning.reducer.buffers.statistics_mean import Histories
 from byzflow_lightning.reducer.buffers.sync_batch_norm import SyncSettings, choose_min_local_batch_size
-from byzflow_lightning.reducer.checkpoint import CheckpointStates
+from byzflow_lightning.reducer.exchange.checkpoint import CheckpointStates
 from byzflow_lightning.reducer.faults.fault_log import identify_devices
 from byzflow_lightning.reducer.faults.reduction_monitor import ReductionMonitor
 

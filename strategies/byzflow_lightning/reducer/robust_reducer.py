@@ -32,20 +32,20 @@ from byzflow_lightning.reducer import checks, plain_state
 from byzflow_lightning.reducer.auto_choice import AutoChoice, fill_defaults, warn_of_default
 from byzflow_lightning.reducer.buffers.agreement import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.buffers.sync_batch_norm import protect_sync_batch_norm
-from byzflow_lightning.reducer.collectives import Trust
 from byzflow_lightning.reducer.deferred import DeferredReduction
+from byzflow_lightning.reducer.exchange.collectives import Trust
+from byzflow_lightning.reducer.exchange.gradient_buffer import GradientBuffer, list_trainable_parameters
+from byzflow_lightning.reducer.exchange.overlap import Overlap
+from byzflow_lightning.reducer.exchange.reduction import RankStatus
+from byzflow_lightning.reducer.exchange.replica import ReduceBucket, Replica, find_ddp_modules
+from byzflow_lightning.reducer.exchange.shard_reducer import ShardReducer
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, begin_training, judge_ranks
 from byzflow_lightning.reducer.faults.reduction_monitor import ReductionMonitor, list_waiting_jumps
 from byzflow_lightning.reducer.fsdp import is_sharded
-from byzflow_lightning.reducer.gradient_buffer import GradientBuffer, list_trainable_parameters
 from byzflow_lightning.reducer.host.copies import HostCopy
-from byzflow_lightning.reducer.overlap import Overlap
 from byzflow_lightning.reducer.reducer_rule import ReducerRule
-from byzflow_lightning.reducer.reduction import RankStatus
 from byzflow_lightning.reducer.replay.replay_check import ReplayCheck, ReplayLog, check_replayable
-from byzflow_lightning.reducer.replica import ReduceBucket, Replica, find_ddp_modules
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, create_replica_checks
-from byzflow_lightning.reducer.shard_reducer import ShardReducer
 from byzflow_lightning.reducer.step_audit import NONFINITE, Record, StepAudit, create_record
 from byzflow_lightning.reducer.step_ending import NO_SCALE_WITH_FSDP, Model, StepEnding
 
@@ -324,6 +324,7 @@ class RobustReducer(deprecated.RobustReducer):
 
     def _attach_fsdp(self, model: nn.Module) -> None:
         shards = ShardReducer(model)
+        checks.check_all_parameters_reduced(model, shards.reduced_parameters)
         checks.check_fsdp_options(self.aggregator, self._deferred.aggregate_in, self.trust)
         self._run_trial(shards.group, shards.device)
         check_fsdp_aggregator(self.aggregator, self._rule.state_keys)

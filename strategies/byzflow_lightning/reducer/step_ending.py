@@ -11,12 +11,12 @@ from torch.optim import Optimizer
 from byzflow.common import torch_internals
 from byzflow.errors import SpecError
 from byzflow_lightning.reducer.deferred import DeferredReduction, is_deferred
+from byzflow_lightning.reducer.exchange.reduction import Reduction
+from byzflow_lightning.reducer.exchange.replica import Replica
+from byzflow_lightning.reducer.exchange.shard_reducer import ShardReducer
 from byzflow_lightning.reducer.program_collectives import hide_collectives
 from byzflow_lightning.reducer.reducer_rule import ReducerRule
-from byzflow_lightning.reducer.reduction import Reduction
-from byzflow_lightning.reducer.replica import Replica
 from byzflow_lightning.reducer.replicas.replica_check import ReplicaCheck
-from byzflow_lightning.reducer.shard_reducer import ShardReducer
 from byzflow_lightning.reducer.step_audit import StepAudit, create_record, rejects_all_ranks
 from byzflow_lightning.reducer.step_guard import StepGuard
 

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from byzflow import Aggregation, Operator
 from byzflow.verdicts.verdict import Verdict
+from byzflow_lightning.reducer.exchange.reduction import Reduction
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, judge_ranks, simulate_ranks
 from byzflow_lightning.reducer.faults.rank_statistics import choose_sketch_width
 from byzflow_lightning.reducer.faults.reduction_monitor import (
@@ -19,7 +20,6 @@ from byzflow_lightning.reducer.faults.reduction_monitor import (
     ReductionMonitor,
     list_waiting_jumps,
 )
-from byzflow_lightning.reducer.reduction import Reduction
 from byzflow_lightning.reducer.step_audit import NO_BATCH, NONFINITE, StepAudit, create_record
 
 # Of a momentum in float32. A smaller gradient cannot be recovered from it.

@@ -19,7 +19,8 @@ from byzflow.errors import ByzflowError, SpecError
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer.checks import check_positive_int
-from byzflow_lightning.reducer.collectives import all_gather_rows
+from byzflow_lightning.reducer.exchange.loss_scale import ScalerWatch
+from byzflow_lightning.reducer.exchange.replica import find_ddp_modules
 from byzflow_lightning.reducer.faults.fault_log import (
     FaultLog,
     begin_training,
@@ -34,12 +35,11 @@ from byzflow_lightning.reducer.faults.rank_statistics import (
     fold_sketch,
 )
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device, get_device_mesh
+from byzflow_lightning.reducer.gathers import all_gather_rows
 from byzflow_lightning.reducer.host.copies import HostCopy
-from byzflow_lightning.reducer.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.plain_state import pack_fault_log, select_settings, unpack_fault_log
 from byzflow_lightning.reducer.program_collectives import hide_collectives
 from byzflow_lightning.reducer.replay.replay_check import ReplayCheck, ReplayLog, check_replayable
-from byzflow_lightning.reducer.replica import find_ddp_modules
 from byzflow_lightning.reducer.replicas.replica_check import ReplicaCheck, create_replica_checks
 from byzflow_lightning.reducer.robust_reducer import has_replays
 from byzflow_lightning.reducer.step_audit import Record

@@ -25,7 +25,7 @@ import byzflow
 from byzflow.errors import ByzflowError
 from byzflow_lightning import RankWatch, RobustReducer
 from byzflow_lightning.reducer.buffers.agreement import BufferAgreement
-from byzflow_lightning.reducer.collectives import all_gather_rows
+from byzflow_lightning.reducer.gathers import all_gather_rows
 from tests.lightning.model import CLASSES, FEATURES, make_blobs
 from tests.lightning.rank_training import get_rank, get_rank_device, get_world_size
 from tests.lightning.ranks import silence_logs

@@ -43,8 +43,8 @@ from byzflow_lightning.reducer.buffers.flat_parts import MAX_GATHERED_BYTES, Fla
 from byzflow_lightning.reducer.buffers.module_tree import ModuleTree
 from byzflow_lightning.reducer.buffers.nonfinite_buffers import compute_distances, filter_finite_ranks
 from byzflow_lightning.reducer.buffers.statistics_mean import Histories, StatisticsMean
-from byzflow_lightning.reducer.collectives import gather_on_host
 from byzflow_lightning.reducer.fsdp import get_compute_device
+from byzflow_lightning.reducer.gathers import gather_on_host
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.host.side_group import compute_maximum
 from byzflow_lightning.reducer.messages import DTYPES, exchange_messages, exchange_with_rows, transpose_tables

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from byzflow_lightning.reducer.buffers.flat_buffers import FlatBuffers
 from byzflow_lightning.reducer.buffers.statistics_mean import EVERY_RANK
-from byzflow_lightning.reducer.collectives import gather_on_host, round_up_to_multiple
+from byzflow_lightning.reducer.gathers import gather_on_host, round_up_to_multiple
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 
 # Up to this size of all ranks' vectors together, a further call costs more than their bytes.

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow_lightning.reducer.collectives import gather_on_host
+from byzflow_lightning.reducer.gathers import gather_on_host
 
 EVERY_RANK = -1  # as the owner of a channel
 MAX_GAP_RATIO = 4.0

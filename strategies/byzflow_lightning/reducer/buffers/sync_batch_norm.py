@@ -27,7 +27,7 @@ from byzflow import Operator
 from byzflow.aggregation.sender_history import declares_history
 from byzflow.errors import ModelError
 from byzflow_lightning.reducer.buffers.statistics_mean import PEAK_DECAY as STATISTICS_PEAK_DECAY
-from byzflow_lightning.reducer.collectives import all_gather_rows
+from byzflow_lightning.reducer.gathers import all_gather_rows
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.program_collectives import hide_collectives, note_collective
 

@@ -41,11 +41,11 @@ from byzflow.verdicts.ranks import (
 )
 from byzflow.verdicts.rounds import MAX_LOW_SHARE, MAX_NAMES, Round
 from byzflow.verdicts.verdict import ADVICE, LOW_SHARE, REJECTED, SUSPECT, Finding, Verdict
-from byzflow_lightning.reducer.collectives import gather_on_host
 from byzflow_lightning.reducer.faults.common_failures import FailureCounts
 from byzflow_lightning.reducer.faults.lasting_error import RESTART, is_group_error, is_lasting_error
 from byzflow_lightning.reducer.faults.step_counter import StepCounter
 from byzflow_lightning.reducer.fsdp import get_compute_device
+from byzflow_lightning.reducer.gathers import gather_on_host
 from byzflow_lightning.reducer.step_audit import (
     MIN_WEIGHED_STEPS,
     NONFINITE,

@@ -26,7 +26,10 @@ from byzflow.layout import Layout
 from byzflow.operators import Exclusion, reads_sketch
 from byzflow.rows import Rows
 from byzflow_lightning.reducer.buffers.agreement import BufferAgreement
-from byzflow_lightning.reducer.collectives import Shards, gather_on_first_host, gather_on_host
+from byzflow_lightning.reducer.exchange.collectives import Shards
+from byzflow_lightning.reducer.exchange.rank_history import list_excluded_rows
+from byzflow_lightning.reducer.exchange.reduction import Reduction
+from byzflow_lightning.reducer.exchange.shard_check import CheckedShards
 from byzflow_lightning.reducer.faults.biases import BiasLog
 from byzflow_lightning.reducer.faults.exclusions import ClippingLog, ExclusionLog, HistoryEvidence, select_strongest
 from byzflow_lightning.reducer.faults.fault_log import (
@@ -50,9 +53,7 @@ from byzflow_lightning.reducer.faults.rank_statistics import (
     keep_first_findings,
 )
 from byzflow_lightning.reducer.fsdp import get_compute_device
-from byzflow_lightning.reducer.rank_history import list_excluded_rows
-from byzflow_lightning.reducer.reduction import Reduction
-from byzflow_lightning.reducer.shard_check import CheckedShards
+from byzflow_lightning.reducer.gathers import gather_on_first_host, gather_on_host
 from byzflow_lightning.reducer.step_audit import (
     DATA_ENDED,
     EXCUSES,

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from byzflow_lightning.reducer.collectives import all_gather_rows
+from byzflow_lightning.reducer.gathers import all_gather_rows
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.messages import DTYPES
 from byzflow_lightning.reducer.replicas.replica_state import FROZEN, WEIGHTS, ReplicaState, Sections, get_local_tensor

@@ -26,11 +26,11 @@ from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer import rendezvous
-from byzflow_lightning.reducer.collectives import all_gather_rows
+from byzflow_lightning.reducer.exchange.replica import find_ddp_modules
 from byzflow_lightning.reducer.faults.fault_log import CHECK_DEVICE, MAX_TEXT_CHARS, FaultLog, note_replica_difference
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device, get_device_mesh
+from byzflow_lightning.reducer.gathers import all_gather_rows
 from byzflow_lightning.reducer.messages import exchange_messages
-from byzflow_lightning.reducer.replica import find_ddp_modules
 from byzflow_lightning.reducer.replicas.checksum import compute_checksum
 from byzflow_lightning.reducer.replicas.healing import Healer, Outcome
 from byzflow_lightning.reducer.replicas.replica_state import (

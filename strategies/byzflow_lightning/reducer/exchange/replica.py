@@ -15,9 +15,9 @@ from byzflow.common import torch_internals
 from byzflow.errors import SpecError
 from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer.buffers.agreement import BufferAgreement, BufferRule
-from byzflow_lightning.reducer.overlap import Overlap, make_future
+from byzflow_lightning.reducer.exchange.overlap import Overlap, make_future
+from byzflow_lightning.reducer.exchange.reduction import RankStatus, Reduction
 from byzflow_lightning.reducer.program_collectives import hide_collectives
-from byzflow_lightning.reducer.reduction import RankStatus, Reduction
 
 ReduceBucket = Callable[[Any], torch.futures.Future[Tensor]]
 BUFFER_SWITCHES = ("forward_sync_buffers", "broadcast_buffers")

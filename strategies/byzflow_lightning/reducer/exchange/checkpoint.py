@@ -15,8 +15,8 @@ from byzflow.aggregation.sender_history import HISTORY, declares_history, stack_
 from byzflow.common import formats
 from byzflow.engine.declared_state import get_sender_state
 from byzflow.errors import SpecError
-from byzflow_lightning.reducer.gradient_buffer import GradientBuffer
-from byzflow_lightning.reducer.rank_history import (
+from byzflow_lightning.reducer.exchange.gradient_buffer import GradientBuffer
+from byzflow_lightning.reducer.exchange.rank_history import (
     BackwardAggregation,
     create_fresh_entry,
     fit_state,

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from byzflow import Aggregation
 from byzflow.engine.sketch import Placement, place_rows
-from byzflow_lightning.reducer.collectives import Aggregate, Shards
+from byzflow_lightning.reducer.exchange.collectives import Aggregate, Shards
 
 
 def aggregate_placed(aggregate: Aggregate, placement: Placement, rows: Any) -> Aggregation:

@@ -18,9 +18,10 @@ from torch import Tensor
 
 from byzflow import Aggregation
 from byzflow.errors import RowsError
-from byzflow_lightning.reducer import collectives
-from byzflow_lightning.reducer.placements import BucketPlacer, aggregate_placed
-from byzflow_lightning.reducer.rank_history import BackwardAggregation
+from byzflow_lightning.reducer.exchange import collectives
+from byzflow_lightning.reducer.exchange.placements import BucketPlacer, aggregate_placed
+from byzflow_lightning.reducer.exchange.rank_history import BackwardAggregation
+from byzflow_lightning.reducer.gathers import round_up_to_multiple
 from byzflow_lightning.reducer.step_audit import StepAudit
 
 
@@ -108,7 +109,7 @@ class Overlap:
         aggregation = shards.aggregate(partial(aggregate_placed, self.aggregate, placement), rows, buffers)
         works, gathered = [], []
         for b, buffer in enumerate(buffers):
-            size = collectives.round_up_to_multiple(len(buffer), n) if shards.is_even else len(buffer)
+            size = round_up_to_multiple(len(buffer), n) if shards.is_even else len(buffer)
             row = buffer if size == len(buffer) else buffer.new_zeros(size)
             gathered.append(row)
             shards.view_shard(row[: len(buffer)], rank)[:] = aggregation.value[str(b)]

@@ -20,7 +20,8 @@ from byzflow.errors import RowsError
 from byzflow.gram import Floats
 from byzflow.layout import create_on_cpu
 from byzflow.rows import Rows
-from byzflow_lightning.reducer.collectives import Aggregate, Shards, gather_on_host, sum_on_host
+from byzflow_lightning.reducer.exchange.collectives import Aggregate, Shards
+from byzflow_lightning.reducer.gathers import gather_on_host, sum_on_host
 from byzflow_lightning.reducer.step_audit import mark_clipped
 
 # bfloat16 rounds by 0.004.

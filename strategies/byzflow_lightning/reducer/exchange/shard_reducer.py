@@ -20,12 +20,12 @@ from byzflow import Aggregation
 from byzflow.common import torch_internals
 from byzflow.errors import RowsError, SpecError
 from byzflow_lightning.reducer.buffers.agreement import BufferAgreement, BufferRule
-from byzflow_lightning.reducer.checks import check_all_parameters_reduced
-from byzflow_lightning.reducer.collectives import Shards, all_gather_rows, gather_on_host, round_up_to_multiple
+from byzflow_lightning.reducer.exchange.collectives import Shards
+from byzflow_lightning.reducer.exchange.placements import aggregate_placed, list_fsdp_chunks, place_fsdp_shard
+from byzflow_lightning.reducer.exchange.rank_history import BackwardAggregation
+from byzflow_lightning.reducer.exchange.reduction import RankStatus, Reduction
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device, get_device_mesh
-from byzflow_lightning.reducer.placements import aggregate_placed, list_fsdp_chunks, place_fsdp_shard
-from byzflow_lightning.reducer.rank_history import BackwardAggregation
-from byzflow_lightning.reducer.reduction import RankStatus, Reduction
+from byzflow_lightning.reducer.gathers import all_gather_rows, gather_on_host, round_up_to_multiple
 from byzflow_lightning.reducer.step_audit import StepAudit, is_mostly_padding
 
 Chunks = Sequence[tuple[str, int]]
@@ -38,7 +38,7 @@ class ShardReducer:
     """
 
     def __init__(self, model: nn.Module) -> None:
-        """Inspect a model that FSDP has wrapped. Raises SpecError if it reduces any gradient in another way."""
+        """Inspect a model that FSDP has wrapped. Raises SpecError for an unsupported kind of sharding."""
         self._fsdp1_modules, self._fsdp2_modules = list[Any](), find_fsdp_modules(model, "FSDPModule")
         self.hybrid_mesh: Any = None
         if self._fsdp2_modules:
@@ -46,15 +46,14 @@ class ShardReducer:
             self.group, self.hybrid_mesh = mesh.get_group(mesh.ndim - 1), mesh if mesh.ndim > 1 else None
             if not hasattr(self._fsdp2_modules[0], "set_custom_reduce_scatter"):
                 raise SpecError(f"robust FSDP needs torch 2.9 or newer, got {torch.__version__}")
-            check_all_parameters_reduced(model, [p for p in model.parameters() if hasattr(p, "device_mesh")])
+            self.reduced_parameters = [p for p in model.parameters() if hasattr(p, "device_mesh")]
         else:
             modules = find_fsdp_modules(model, "FullyShardedDataParallel")
             for module in modules:
                 if (kind := module.sharding_strategy.name) not in ("FULL_SHARD", "SHARD_GRAD_OP", "NO_SHARD"):
                     raise SpecError(f"robust FSDP does not work with {kind}: use FULL_SHARD, DDP or fully_shard")
             ignored = set(map(id, torch_internals.list_ignored_parameters(modules)))
-            reduced = [p for module in modules for p in module.parameters() if id(p) not in ignored]
-            check_all_parameters_reduced(model, reduced)
+            self.reduced_parameters = [p for module in modules for p in module.parameters() if id(p) not in ignored]
             inner = {id(part) for module in modules for part in module.modules() if part is not module}
             self._fsdp1_modules = [module for module in modules if id(module) not in inner]
             self.group = self._fsdp1_modules[0].process_group

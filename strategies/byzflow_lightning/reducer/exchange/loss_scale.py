@@ -15,7 +15,7 @@ from weakref import WeakSet
 from torch.amp.grad_scaler import GradScaler
 
 from byzflow.common.torch_internals import get_scaler_state
-from byzflow_lightning.reducer.gradient_changes import ChangeWatch
+from byzflow_lightning.reducer.exchange.gradient_changes import ChangeWatch
 from byzflow_lightning.reducer.host.copies import HostCopy
 
 Scale = float | HostCopy

@@ -24,11 +24,12 @@ from byzflow.engine.extras import PerRow
 from byzflow.engine.sketch import Placement
 from byzflow.errors import RowsError, SpecError
 from byzflow.layout import supports_float64
-from byzflow_lightning.reducer import collectives
+from byzflow_lightning.reducer.exchange import collectives
+from byzflow_lightning.reducer.exchange.loss_scale import OverflowHistory, Scale
+from byzflow_lightning.reducer.exchange.placements import aggregate_placed
+from byzflow_lightning.reducer.exchange.rank_history import fit_state
+from byzflow_lightning.reducer.gathers import gather_on_host, round_up_to_multiple
 from byzflow_lightning.reducer.host.copies import HostCopy
-from byzflow_lightning.reducer.loss_scale import OverflowHistory, Scale
-from byzflow_lightning.reducer.placements import aggregate_placed
-from byzflow_lightning.reducer.rank_history import fit_state
 from byzflow_lightning.reducer.step_audit import StepAudit, is_mostly_padding
 
 MAX_JOINED_SIZE = 1 << 14  # coordinates; a copy of a smaller gradient takes less time than a call for it
@@ -105,7 +106,7 @@ class GradientBuffer:
         self.state = {}
         dtype = _choose_common_dtype(parameters)
         device = parameters[0].device if parameters else None
-        padded_size = collectives.round_up_to_multiple(self.d, self.group.size())
+        padded_size = round_up_to_multiple(self.d, self.group.size())
         self.send_buffer = torch.zeros(padded_size, dtype=dtype, device=device)
         self.recv_buffer = torch.empty_like(self.send_buffer)  # reused, because new memory is slow
         self._send_views = self._view_as_parameters(self.send_buffer)
@@ -136,7 +137,7 @@ class GradientBuffer:
     def _gather_status(self, status: Tensor) -> Tensor:
         """Return the status of each rank, (n, k), and update `is_flag_set`. Every rank must call this."""
         message = torch.cat([status, status.new_tensor([self.read_flag()])])
-        table = collectives.gather_on_host(message, self.group, self.send_buffer.device)
+        table = gather_on_host(message, self.group, self.send_buffer.device)
         self.is_flag_set = bool(table[:, -1].any())
         return table[:, :-1]
 
