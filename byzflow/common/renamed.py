@@ -77,6 +77,7 @@ MODULES_BY_VERSION: dict[str | None, dict[str, str]] = {
         "byzflow_lightning.reducer.buffers": "byzflow_lightning.reducer.buffers.agreement",
         "byzflow_lightning.reducer.checkpoint": "byzflow_lightning.reducer.exchange.checkpoint",
         "byzflow_lightning.reducer.collectives": "byzflow_lightning.reducer.exchange.collectives",
+        "byzflow_lightning.reducer.deferred": "byzflow_lightning.reducer.exchange.deferred",
         "byzflow_lightning.reducer.flat_parts": "byzflow_lightning.reducer.buffers.flat_parts",
         "byzflow_lightning.reducer.gradient_buffer": "byzflow_lightning.reducer.exchange.gradient_buffer",
         "byzflow_lightning.reducer.gradient_changes": "byzflow_lightning.reducer.exchange.gradient_changes",

@@ -32,8 +32,8 @@ from byzflow_lightning.reducer import checks, plain_state
 from byzflow_lightning.reducer.auto_choice import AutoChoice, fill_defaults, warn_of_default
 from byzflow_lightning.reducer.buffers.agreement import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.buffers.sync_batch_norm import protect_sync_batch_norm
-from byzflow_lightning.reducer.deferred import DeferredReduction
 from byzflow_lightning.reducer.exchange.collectives import Trust
+from byzflow_lightning.reducer.exchange.deferred import DeferredReduction
 from byzflow_lightning.reducer.exchange.gradient_buffer import GradientBuffer, list_trainable_parameters
 from byzflow_lightning.reducer.exchange.overlap import Overlap
 from byzflow_lightning.reducer.exchange.reduction import RankStatus
@@ -179,9 +179,11 @@ class RobustReducer(deprecated.RobustReducer):
         if replay_every is not None:
             self._replay_log = ReplayLog(replay_every, self.fault_log, self.monitor.exclude_device)
         self._rank_status = RankStatus()
-        self._deferred = DeferredReduction(rule, self._rank_status, self._make_gradient_buffer)
+        self._deferred = DeferredReduction(rule.checkpoint, self._rank_status, self._make_gradient_buffer)
         self._deferred.aggregate_in = aggregate_in
-        self._step_ending = StepEnding(rule, self._deferred, lambda *arguments: self.note_audit(*arguments))
+        self._step_ending = StepEnding(
+            rule, self._deferred, self._rank_status, lambda *arguments: self.note_audit(*arguments)
+        )
         self._model: DistributedDataParallel | None = None
         self._replicas: list[Replica] = []
         self._shards: ShardReducer | None = None  # of the last model that FSDP shards

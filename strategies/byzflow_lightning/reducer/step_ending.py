@@ -1,6 +1,6 @@
 """The end of a step of DDP or FSDP, which is the same for each exchange of gradients."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -10,10 +10,12 @@ from torch.optim import Optimizer
 
 from byzflow.common import torch_internals
 from byzflow.errors import SpecError
-from byzflow_lightning.reducer.deferred import DeferredReduction, is_deferred
-from byzflow_lightning.reducer.exchange.reduction import Reduction
+from byzflow_lightning.reducer.exchange.deferred import DeferredReduction, aggregate_gradients, is_deferred
+from byzflow_lightning.reducer.exchange.gradient_buffer import GradientBuffer
+from byzflow_lightning.reducer.exchange.reduction import RankStatus, Reduction
 from byzflow_lightning.reducer.exchange.replica import Replica
 from byzflow_lightning.reducer.exchange.shard_reducer import ShardReducer
+from byzflow_lightning.reducer.overflows import judge_overflow
 from byzflow_lightning.reducer.program_collectives import hide_collectives
 from byzflow_lightning.reducer.reducer_rule import ReducerRule
 from byzflow_lightning.reducer.replicas.replica_check import ReplicaCheck
@@ -27,10 +29,12 @@ Model = Replica | ShardReducer
 class StepEnding:
     """Ends steps on all ranks together. `note_audit` is the hook for subclasses, and calls `report_faults`."""
 
-    def __init__(self, rule: ReducerRule, deferred: DeferredReduction, note_audit: Callable[..., None]) -> None:
+    def __init__(
+        self, rule: ReducerRule, deferred: DeferredReduction, own: RankStatus, note_audit: Callable[..., None]
+    ) -> None:
         self._rule = rule
         self._deferred = deferred
-        self._own = deferred.own
+        self._own = own
         self._note_audit = note_audit
         self._guard = StepGuard()
         self._reduction: Reduction | None = None  # during `note_audit`, whose released signature has no room for it
@@ -40,20 +44,24 @@ class StepEnding:
         # Of the models that were attached last, or have trained since. Others may be gone on some ranks only.
         self.checks: list[ReplicaCheck] = []
 
-    def _finish_step(self, reductions: Iterable[Reduction], models: Sequence[Model], compares: bool = True) -> None:
-        """Report each reduction and guard its optimizer. Then agree on the models' buffers, and compare replicas."""
-        for reduction in reductions:
-            self._reduction = reduction
-            self._note_audit(reduction.audit, reduction.group, reduction.loss_scale)
-            self._guard.set_blocked(reduction.parameters, reduction.blocks_optimizer)
+    def _report_reduction(self, reduction: Reduction) -> None:
+        """Report the faults of a reduction, and block its optimizer if it was skipped."""
+        self._reduction = reduction
+        self._note_audit(reduction.audit, reduction.group, reduction.loss_scale)
         self._reduction = None
-        for model in models:
-            has_nan = self._own.is_loss_nan is not None and bool(self._own.is_loss_nan.read())
-            model.buffers.agree_on_values(self._own.is_usable and not has_nan, self.audit.skipped, ends_step=True)
-            self._rule.monitor.judge_statistics(model.buffers, self.audit)
-        if compares:
-            for model in models:
-                self._compare_if_due(model)
+        self._guard.set_blocked(reduction.parameters, reduction.blocks_optimizer)
+
+    def _report_aggregate(self, buffer: GradientBuffer, audit: StepAudit) -> None:
+        if self._deferred.loss_scale is None:
+            reduction = Reduction(audit, buffer.group, buffer, buffer.parameters, audit.skipped, buffer.scale)
+        else:
+            reduction = judge_overflow(buffer, audit, self._rule, self._deferred.scaler)
+        self._report_reduction(reduction)
+
+    def _agree_on_buffers(self, model: Model) -> None:
+        has_nan = self._own.is_loss_nan is not None and bool(self._own.is_loss_nan.read())
+        model.buffers.agree_on_values(self._own.is_usable and not has_nan, self.audit.skipped, ends_step=True)
+        self._rule.monitor.judge_statistics(model.buffers, self.audit)
 
     def report_faults(self, audit: StepAudit, group: Any, loss_scale: float) -> None:
         self.audit = audit
@@ -101,25 +109,33 @@ class StepEnding:
         if self._deferred.aggregate_in == "reduce":
             return
         # One optimizer may span several deferred models, so all of them are aggregated first.
-        self._finish_step(self._deferred.end_backward(list(filter(is_deferred, models))), [])
+        gradients = self._deferred.collect_after_backward(list(filter(is_deferred, models)))
+        for buffer, audit in aggregate_gradients(gradients, self._own):
+            self._report_aggregate(buffer, audit)
+        self._deferred.end_backward()
         for model in models:
             reductions = model.list_reductions(self._rule.aggregator)
-            self._finish_step(reductions, [model])
+            for reduction in reductions:
+                self._report_reduction(reduction)
+            self._agree_on_buffers(model)
+            self._compare_if_due(model)
             if reductions:  # a deferred one counts later, because another backward pass may replace it
                 self.record.add(self.audit)
         self._own.accept_next_gradient()
 
     def end_deferred_step(self, optimizer: Optimizer, replicas: list[Replica], scale: float) -> None:
         """Make sure that an optimizer's gradients are an aggregate, and count it."""
-        deferred = self._deferred
-        buffer = deferred.by_optimizer[optimizer]
-        scale = deferred.resolve_scale(scale)
-        with deferred.watch_changes(optimizer):
-            if deferred.needs_aggregation(optimizer, scale):
-                compares = deferred.aggregate_in == "reduce"  # else `end_backward` has counted this step
-                self._finish_step(deferred.aggregate_again(buffer, replicas, scale), replicas, compares)
-            self.audit = buffer.pending or self.audit
-            deferred.end_step(buffer)
+        with self._deferred.watch_changes(optimizer):
+            gradients = self._deferred.collect_before_step(optimizer, replicas, scale)
+            for buffer, audit in aggregate_gradients(gradients, self._own):
+                self._report_aggregate(buffer, audit)
+            if gradients:
+                for replica in replicas:
+                    self._agree_on_buffers(replica)
+                if self._deferred.aggregate_in == "reduce":  # else `end_backward` has counted this step
+                    for replica in replicas:
+                        self._compare_if_due(replica)
+            self.audit = self._deferred.end_step(optimizer) or self.audit
 
     def prepare_optimizer(self, optimizer: Optimizer, scale: float) -> None:
         """Set the gradients of a skipped step to None, unless a GradScaler must look at them."""
