@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 
 from byzflow.common import torch_internals
 from byzflow.errors import SpecError
-from byzflow_lightning.reducer.exchange.deferred import DeferredReduction, aggregate_gradients, is_deferred
+from byzflow_lightning.reducer.exchange.deferred import DeferredReduction, LocalGradient, is_deferred
 from byzflow_lightning.reducer.exchange.gradient_buffer import GradientBuffer
 from byzflow_lightning.reducer.exchange.reduction import RankStatus, Reduction
 from byzflow_lightning.reducer.exchange.replica import Replica
@@ -50,6 +50,18 @@ class StepEnding:
         self._note_audit(reduction.audit, reduction.group, reduction.loss_scale)
         self._reduction = None
         self._guard.set_blocked(reduction.parameters, reduction.blocks_optimizer)
+
+    def _aggregate_gradients(self, gradients: list[LocalGradient]) -> None:
+        """Aggregate the gradients in order, except for those whose parameters the earlier ones have covered."""
+        aggregated_ids: set[int] = set()
+        for gradient in gradients:
+            if aggregated_ids and gradient.ids <= aggregated_ids:
+                continue
+            gradient.buffer.set_parameters(gradient.parameters)
+            audit = gradient.buffer.aggregate(self._own.is_usable, gradient.scale, gradient.always)
+            if audit is not None:
+                aggregated_ids |= gradient.ids
+                self._report_aggregate(gradient.buffer, audit)  # at once, because it may take a rank's shard away
 
     def _report_aggregate(self, buffer: GradientBuffer, audit: StepAudit) -> None:
         if self._deferred.loss_scale is None:
@@ -110,8 +122,7 @@ class StepEnding:
             return
         # One optimizer may span several deferred models, so all of them are aggregated first.
         gradients = self._deferred.collect_after_backward(list(filter(is_deferred, models)))
-        for buffer, audit in aggregate_gradients(gradients, self._own):
-            self._report_aggregate(buffer, audit)
+        self._aggregate_gradients(gradients)
         self._deferred.end_backward()
         for model in models:
             reductions = model.list_reductions(self._rule.aggregator)
@@ -127,9 +138,8 @@ class StepEnding:
         """Make sure that an optimizer's gradients are an aggregate, and count it."""
         with self._deferred.watch_changes(optimizer):
             gradients = self._deferred.collect_before_step(optimizer, replicas, scale)
-            for buffer, audit in aggregate_gradients(gradients, self._own):
-                self._report_aggregate(buffer, audit)
             if gradients:
+                self._aggregate_gradients(gradients)
                 for replica in replicas:
                     self._agree_on_buffers(replica)
                 if self._deferred.aggregate_in == "reduce":  # else `end_backward` has counted this step

@@ -1,7 +1,7 @@
 """Aggregation of DDP's gradients at the end of the backward pass, where it cannot overlap with that pass.
 
-A step goes one way: `DeferredReduction` collects the gradients, `aggregate_gradients` aggregates them, and
-`StepEnding` ends it.
+`StepEnding` leads a step one way: `DeferredReduction` collects the gradients, their `GradientBuffer`s aggregate them,
+and `StepEnding` reports the results and ends the step.
 """
 
 from __future__ import annotations
@@ -183,22 +183,6 @@ class DeferredReduction:
             other.is_unwanted = other is not buffer  # as the gradient that a generator's loss leaves in a discriminator
         buffer.end_step()
         return audit
-
-
-def aggregate_gradients(gradients: list[LocalGradient], own: RankStatus) -> Iterator[tuple[GradientBuffer, StepAudit]]:
-    """Aggregate the gradients in order, except for those whose parameters the earlier ones have covered.
-
-    Results are yielded, because each must be reported before the next aggregation begins. Every rank must call this.
-    """
-    aggregated_ids: set[int] = set()
-    for gradient in gradients:
-        if aggregated_ids and gradient.ids <= aggregated_ids:
-            continue
-        gradient.buffer.set_parameters(gradient.parameters)
-        audit = gradient.buffer.aggregate(own.is_usable, gradient.scale, gradient.always)
-        if audit is not None:
-            aggregated_ids |= gradient.ids
-            yield gradient.buffer, audit
 
 
 def is_deferred(model: object) -> TypeGuard[Replica]:
