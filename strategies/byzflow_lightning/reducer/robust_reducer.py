@@ -326,7 +326,7 @@ class RobustReducer(deprecated.RobustReducer):
 
     def _attach_fsdp(self, model: nn.Module) -> None:
         shards = ShardReducer(model)
-        checks.check_all_parameters_reduced(model, shards.reduced_parameters)
+        checks.check_all_parameters_reduced(model, shards.list_reduced_parameters())
         checks.check_fsdp_options(self.aggregator, self._deferred.aggregate_in, self.trust)
         self._run_trial(shards.group, shards.device)
         check_fsdp_aggregator(self.aggregator, self._rule.state_keys)

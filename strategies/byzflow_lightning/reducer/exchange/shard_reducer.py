@@ -46,14 +46,11 @@ class ShardReducer:
             self.group, self.hybrid_mesh = mesh.get_group(mesh.ndim - 1), mesh if mesh.ndim > 1 else None
             if not hasattr(self._fsdp2_modules[0], "set_custom_reduce_scatter"):
                 raise SpecError(f"robust FSDP needs torch 2.9 or newer, got {torch.__version__}")
-            self.reduced_parameters = [p for p in model.parameters() if hasattr(p, "device_mesh")]
         else:
             modules = find_fsdp_modules(model, "FullyShardedDataParallel")
             for module in modules:
                 if (kind := module.sharding_strategy.name) not in ("FULL_SHARD", "SHARD_GRAD_OP", "NO_SHARD"):
                     raise SpecError(f"robust FSDP does not work with {kind}: use FULL_SHARD, DDP or fully_shard")
-            ignored = set(map(id, torch_internals.list_ignored_parameters(modules)))
-            self.reduced_parameters = [p for module in modules for p in module.parameters() if id(p) not in ignored]
             inner = {id(part) for module in modules for part in module.modules() if part is not module}
             self._fsdp1_modules = [module for module in modules if id(module) not in inner]
             self.group = self._fsdp1_modules[0].process_group
@@ -63,6 +60,13 @@ class ShardReducer:
         self.device = get_compute_device(model)
         self._results: list[Aggregation | None] = []  # of each module in this pass; None without a usable row
         self._seconds = 0.0
+
+    def list_reduced_parameters(self) -> list[Tensor]:
+        if self._fsdp2_modules:
+            return [p for p in self.model.parameters() if hasattr(p, "device_mesh")]
+        modules = find_fsdp_modules(self.model, "FullyShardedDataParallel")
+        ignored = set(map(id, torch_internals.list_ignored_parameters(modules)))
+        return [p for module in modules for p in module.parameters() if id(p) not in ignored]
 
     def replace_reduction(
         self,
