@@ -258,13 +258,8 @@ class PausedFit:
             generator.set_state(state)
 
 
-class _FitLoopMixin:
+class _LoopMixin:
     paused_fit: PausedFit
-
-    def run(self: Any) -> None:
-        if not self.paused_fit.pause_if_no_steps_remain():
-            self.paused_fit.restore_loop_state()
-            super().run()  # type: ignore[misc]
 
     @property
     def done(self: Any) -> bool:
@@ -272,6 +267,13 @@ class _FitLoopMixin:
             if super().done:  # type: ignore[misc]
                 return True
         return bool(self.paused_fit.pause_if_no_steps_remain())
+
+
+class _FitLoopMixin(_LoopMixin):
+    def run(self: Any) -> None:
+        if not self.paused_fit.pause_if_no_steps_remain():
+            self.paused_fit.restore_loop_state()
+            super().run()  # type: ignore[misc]
 
     def on_advance_start(self: Any) -> None:
         if not self.paused_fit.is_resuming_mid_epoch:
@@ -284,20 +286,11 @@ class _FitLoopMixin:
                     set_epoch(self.epoch_progress.current.processed)
 
 
-class _EpochLoopMixin:
-    paused_fit: PausedFit
-
+class _EpochLoopMixin(_LoopMixin):
     def run(self: Any, data_fetcher: Any) -> None:
         steps = self._count_steps()
         super().run(data_fetcher)  # type: ignore[misc]
         self.paused_fit.end_epoch(self._count_steps() > steps)
-
-    @property
-    def done(self: Any) -> bool:
-        with self.paused_fit.hide_planned_limits():
-            if super().done:  # type: ignore[misc]
-                return True
-        return bool(self.paused_fit.pause_if_no_steps_remain())
 
     def reset(self: Any) -> None:
         if not self.paused_fit.is_resuming_mid_epoch:
