@@ -231,6 +231,13 @@ def test_an_old_module_gives_all_its_names(module, name):
     assert names[name].__name__ == name
 
 
+def test_a_package_gives_all_names_of_the_module_that_had_its_path():
+    names = {}
+    with pytest.warns(DeprecationWarning, match="since byzflow 0.2.0"):
+        exec("from byzflow_lightning.gossip import *", names)
+    assert names["GossipTraining"] is import_module("byzflow_lightning").GossipTraining
+
+
 @pytest.mark.filterwarnings("error")
 def test_a_path_of_the_latest_release_works_without_a_warning(monkeypatch):
     monkeypatch.delitem(MODULES_BY_VERSION["0.3.0"], "byzflow.federation.supervision")
