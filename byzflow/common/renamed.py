@@ -28,7 +28,7 @@ MODULES_BY_VERSION: dict[str | None, dict[str, str]] = {
         "byzflow_flower.audit": "byzflow_flower.audit.round_audit",
         "byzflow_flower.gossip": "byzflow_flower.gossip.strategy",
         "byzflow_lightning.audit": "byzflow_lightning.reducer.step_audit",
-        "byzflow_lightning.gossip": "byzflow_lightning.gossip_training",
+        "byzflow_lightning.gossip": "byzflow_lightning.gossip.simulation.training",
     },
     "0.3.0": {
         "byzflow.federation.supervision": "byzflow.federation.runtime.supervision",
@@ -65,7 +65,37 @@ MODULES_BY_VERSION: dict[str | None, dict[str, str]] = {
         "byzflow_aggregators.stretch": "byzflow_aggregators.auto.stretch",
         "byzflow_aggregators.validation": "byzflow_aggregators.auto.validation",
         "byzflow_aggregators.vetted_mean": "byzflow_aggregators.auto.vetted_mean",
+        "byzflow_lightning.gossip_site": "byzflow_lightning.gossip",
+        "byzflow_lightning.gossip_site.other_callbacks": "byzflow_lightning.gossip.other_callbacks",
+        "byzflow_lightning.gossip_site.ranks": "byzflow_lightning.gossip.ranks",
+        "byzflow_lightning.gossip_site.run": "byzflow_lightning.gossip.run",
+        "byzflow_lightning.gossip_training": "byzflow_lightning.gossip.simulation.training",
+        "byzflow_lightning.peers": "byzflow_lightning.gossip.simulation",
+        "byzflow_lightning.peers.paused_fit": "byzflow_lightning.gossip.simulation.paused_fit",
+        "byzflow_lightning.peers.state_tree": "byzflow_lightning.gossip.simulation.state_tree",
+        "byzflow_lightning.peers.trainer_peer": "byzflow_lightning.gossip.simulation.trainer_peer",
+        "byzflow_lightning.reducer.buffers": "byzflow_lightning.reducer.buffers.agreement",
+        "byzflow_lightning.reducer.checkpoint": "byzflow_lightning.reducer.exchange.checkpoint",
+        "byzflow_lightning.reducer.collectives": "byzflow_lightning.reducer.exchange.collectives",
+        "byzflow_lightning.reducer.deferred": "byzflow_lightning.reducer.exchange.deferred",
+        "byzflow_lightning.reducer.flat_parts": "byzflow_lightning.reducer.buffers.flat_parts",
+        "byzflow_lightning.reducer.gradient_buffer": "byzflow_lightning.reducer.exchange.gradient_buffer",
+        "byzflow_lightning.reducer.gradient_changes": "byzflow_lightning.reducer.exchange.gradient_changes",
+        "byzflow_lightning.reducer.host.buffer_copies": "byzflow_lightning.reducer.buffers.buffer_copies",
+        "byzflow_lightning.reducer.host.flat_buffers": "byzflow_lightning.reducer.buffers.flat_buffers",
+        "byzflow_lightning.reducer.loss_scale": "byzflow_lightning.reducer.exchange.loss_scale",
+        "byzflow_lightning.reducer.module_tree": "byzflow_lightning.reducer.buffers.module_tree",
+        "byzflow_lightning.reducer.nonfinite_buffers": "byzflow_lightning.reducer.buffers.nonfinite_buffers",
+        "byzflow_lightning.reducer.overlap": "byzflow_lightning.reducer.exchange.overlap",
+        "byzflow_lightning.reducer.rank_history": "byzflow_lightning.reducer.exchange.rank_history",
+        "byzflow_lightning.reducer.reduction": "byzflow_lightning.reducer.exchange.reduction",
+        "byzflow_lightning.reducer.replica": "byzflow_lightning.reducer.exchange.replica",
         "byzflow_lightning.reducer.replicas.rendezvous": "byzflow_lightning.reducer.rendezvous",
+        "byzflow_lightning.reducer.shard_check": "byzflow_lightning.reducer.exchange.shard_check",
+        "byzflow_lightning.reducer.shard_reducer": "byzflow_lightning.reducer.exchange.shard_reducer",
+        "byzflow_lightning.reducer.statistics_mean": "byzflow_lightning.reducer.buffers.statistics_mean",
+        "byzflow_lightning.reducer.sync_batch_norm": "byzflow_lightning.reducer.buffers.sync_batch_norm",
+        "byzflow_lightning.robust_gossip": "byzflow_lightning.gossip.callback",
     },
 }
 """Version since which an old path warns -> old module -> new module.
@@ -116,6 +146,22 @@ NAMES_BY_VERSION: dict[str | None, dict[str, str]] = {
         "byzflow.topology.analysis.lambda2": "byzflow.topology.analysis.compute_lambda2",
         "byzflow.topology.analysis.mu2": "byzflow.topology.analysis.compute_mu2",
         "byzflow_lightning.strategy.Hook": "byzflow_lightning.ddp.hooks.Hook",
+    },
+    None: {
+        "byzflow_lightning.reducer.collectives.MAX_GATHERED_SUM_BYTES": (
+            "byzflow_lightning.reducer.gathers.MAX_GATHERED_SUM_BYTES"
+        ),
+        "byzflow_lightning.reducer.collectives.MAX_SIDE_GROUP_BYTES": (
+            "byzflow_lightning.reducer.gathers.MAX_SIDE_GROUP_BYTES"
+        ),
+        "byzflow_lightning.reducer.collectives.MAX_SMALL_BYTES": "byzflow_lightning.reducer.gathers.MAX_SMALL_BYTES",
+        "byzflow_lightning.reducer.collectives.gather_on_first_host": (
+            "byzflow_lightning.reducer.gathers.gather_on_first_host"
+        ),
+        "byzflow_lightning.reducer.collectives.gather_on_host": "byzflow_lightning.reducer.gathers.gather_on_host",
+        "byzflow_lightning.reducer.collectives.transpose_on_host": (
+            "byzflow_lightning.reducer.gathers.transpose_on_host"
+        ),
     },
 }
 """The same for single names, where the successor of the old module does not have the name."""
