@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 import torch
 from lightning.pytorch import callbacks
-from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from byzflow import make_verdict
 from byzflow.errors import ModelError
@@ -199,6 +199,64 @@ def test_a_plateau_scheduler_that_is_stepped_by_hand_counts_only_new_values(is_r
     fit_sites(modules, gossip={"every_n_steps": 99}, val_check_interval=1)
     scheduler = modules[0].lr_schedulers()
     assert (scheduler.num_bad_epochs, scheduler.last_epoch) == (bad_epochs, 12)
+
+
+@pytest.mark.parametrize(("is_repeat", "bad_epochs"), [(True, 0), (False, 2)])
+def test_a_metric_from_the_end_of_an_epoch_counts_if_its_value_is_new(is_repeat, bad_epochs):
+    class Scheduled(sites.Plain):
+        def configure_optimizers(self):
+            optimizer = super().configure_optimizers()
+            config = {"scheduler": ReduceLROnPlateau(optimizer, patience=99), "monitor": "mean"}
+            return {"optimizer": optimizer, "lr_scheduler": config}
+
+        def on_train_epoch_end(self):
+            self.log("mean", self.trainer.callback_metrics["loss"] if is_repeat else float(self.current_epoch))
+
+        def on_train_epoch_start(self):
+            self.counts = self.lr_schedulers().num_bad_epochs, self.trainer.early_stopping_callback.wait_count
+
+    modules = make_modules(Scheduled)
+    fit_sites(modules, lambda index: [callbacks.EarlyStopping("mean", patience=99)], gossip={"every_n_steps": 99})
+    assert modules[0].counts == (bad_epochs, bad_epochs)
+
+
+def test_a_warm_up_goes_on_while_its_plateau_scheduler_counts_no_repeat():
+    class WarmUp(LRScheduler):
+        def __init__(self, optimizer):
+            self.optimizer = optimizer
+            self.plateau = ReduceLROnPlateau(optimizer, patience=99)
+            self.bad_epochs = []
+
+        def step(self, metric):
+            self.plateau.step(metric)
+            self.bad_epochs.append(self.plateau.num_bad_epochs)
+
+    class Scheduled(sites.Plain):
+        def configure_optimizers(self):
+            optimizer = super().configure_optimizers()
+            config = {"scheduler": WarmUp(optimizer), "monitor": "loss", "reduce_on_plateau": True}
+            return {"optimizer": optimizer, "lr_scheduler": config}
+
+    modules = make_modules(Scheduled)
+    fit_sites(modules, gossip={"every_n_steps": 99})
+    assert modules[0].lr_schedulers().bad_epochs == [0] * 4
+
+
+def test_a_subclass_keeps_its_own_names_of_attributes_and_arguments(monkeypatch):
+    class Recording(RobustGossip):
+        def setup(self, trainer, module, stage):
+            self._saved = []
+
+        def on_fit_end(self, trainer, module):
+            self._saved.append(module.index)
+
+    class Derived(Recording):
+        def on_fit_end(self, trainer, module):
+            super().on_fit_end(trainer=trainer, module=module)
+
+    monkeypatch.setattr(sites, "RobustGossip", Derived)
+    results = fit_sites(make_modules(sites.Plain), max_epochs=1)
+    assert [vars(gossip)["_saved"] for _, gossip in results] == [[0], [1], [2]]
 
 
 def test_a_buffer_that_validation_sets_is_kept(caplog):

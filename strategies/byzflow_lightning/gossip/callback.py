@@ -49,7 +49,7 @@ class RobustGossip(Callback):
     _local: tuple[str, ...] = ()
     _between_mixes = "mixed"
     _run: GossipRun | None = None
-    _saved: dict[str, Any] | None = None
+    _resumed_entries: dict[str, Any] | None = None
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Let these hooks run although a subclass replaces them, as one for version 0.12 does. They may run twice."""
@@ -115,7 +115,7 @@ class RobustGossip(Callback):
             trainer.callbacks = [*others[:position], *averaging, *others[position:]]
         self._peer = self._make_peer(pl_module, local=self._local)
         self._run = GossipRun(trainer, self._peer, self._local, self._every_n_steps, self._between_mixes == "own")
-        saved, self._saved = self._saved, None
+        saved, self._resumed_entries = self._resumed_entries, None
         self._run.join(saved or {})
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
@@ -154,7 +154,7 @@ class RobustGossip(Callback):
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         keys = checkpoint.keys() & {UNMIXED_KEY, PROGRESS_KEY}
-        self._saved = {key: checkpoint[key] for key in keys} if trainer.state.fn == "fit" else None
+        self._resumed_entries = {key: checkpoint[key] for key in keys} if trainer.state.fn == "fit" else None
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         if self._run is not None:
@@ -183,7 +183,8 @@ class RobustGossip(Callback):
 def _prepend_hook(base_hook: Callable[..., None], hook: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(hook)
     def run_both(*args: Any, **kwargs: Any) -> Any:
-        base_hook(*args, **kwargs)
+        if not kwargs:  # Lightning passes none, and a subclass may have other names for the arguments
+            base_hook(*args)
         return hook(*args, **kwargs)
 
     return run_both

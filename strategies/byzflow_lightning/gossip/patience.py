@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
@@ -13,6 +14,7 @@ from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
 from byzflow_lightning.gossip.other_callbacks import find_callbacks
 
 WRAPPER_ATTRIBUTES = "step", "state_dict", "__getstate__"
+EQUAL_VALUE_RATIO = 1e-6  # a shuffled validation adds its batches in another order
 
 
 class Patience:
@@ -22,17 +24,17 @@ class Patience:
         self._trainer = trainer
         self._is_validated = saved.get("is_validated", trainer.global_step > 0)
         self._is_old = saved.get("is_old", False)
-        self._values: dict[str, float | None] = {}
+        self._values: dict[str, float] = dict(saved.get("values", {}))
         self._wrapped: list[tuple[Any, str]] = []
         keys = []
         for callback in find_callbacks(trainer, "EarlyStopping"):
             keys.append(callback.state_key)
             self._wrap(callback, internals.EARLY_STOPPING_CHECK, partial(self._check_once, keys[-1], callback.monitor))
         for index, config in enumerate(trainer.lr_scheduler_configs):
-            if config.reduce_on_plateau or isinstance(config.scheduler, ReduceLROnPlateau):
-                keys.append(f"scheduler {index}")
-                self._wrap(config.scheduler, "step", partial(self._step_scheduler, keys[-1], config))
-                self._wrap(config.scheduler, "state_dict", _remove_wrappers)
+            for path, scheduler in _find_plateau_schedulers(config.scheduler).items():
+                keys.append(f"scheduler {index}{path}")
+                self._wrap(scheduler, "step", partial(self._step_scheduler, keys[-1], config.monitor, scheduler))
+                self._wrap(scheduler, "state_dict", _remove_wrappers)
         self._counted = set(saved.get("counted", keys))  # a Trainer that joins late has validated its model before
 
     def note_mix(self) -> None:
@@ -46,7 +48,8 @@ class Patience:
         self._is_old = is_old
 
     def state_dict(self) -> dict[str, Any]:
-        return {"counted": sorted(self._counted), "is_validated": self._is_validated, "is_old": self._is_old}
+        counts = {"counted": sorted(self._counted), "values": dict(self._values)}
+        return counts | {"is_validated": self._is_validated, "is_old": self._is_old}
 
     def close(self) -> None:
         while self._wrapped:
@@ -57,20 +60,15 @@ class Patience:
         self._wrapped.append((owner, name))
 
     def _check_once(self, key: str, monitor: str, check: Method, trainer: Any) -> None:
-        if self._counts(key, monitor):
+        if self._counts(key, monitor, trainer.callback_metrics.get(monitor)):
             check(trainer)
 
-    def _step_scheduler(self, key: str, config: Any, step: Method, *args: Any, **kwargs: Any) -> Any:
+    def _step_scheduler(
+        self, key: str, monitor: str | None, scheduler: ReduceLROnPlateau, step: Method, *args: Any, **kwargs: Any
+    ) -> Any:
         """A subclass may do more in a step, such as a warm-up, so only its counters stand still."""
-        value = next(iter([*args, *kwargs.values()]), None)
-        value = None if value is None else float(value)
-        is_own_metric = config.monitor is None and value != self._values.get(key)  # as under manual optimization
-        self._values[key] = value
-        if self._counts(key, config.monitor) or is_own_metric:
+        if self._counts(key, monitor, next(iter([*args, *kwargs.values()]), None)):
             return step(*args, **kwargs)
-        scheduler = config.scheduler
-        if not isinstance(scheduler, ReduceLROnPlateau):
-            return None
         bad_epochs = scheduler.num_bad_epochs
         cooldown = scheduler.cooldown_counter
         scheduler.num_bad_epochs = -2  # one more stays below any patience, and a better value resets it
@@ -80,20 +78,35 @@ class Patience:
             scheduler.num_bad_epochs = bad_epochs
         return result
 
-    def _counts(self, key: str, monitor: str | None) -> bool:
+    def _counts(self, key: str, monitor: str | None, value: Any) -> bool:
+        """Metrics of the training come from the peer's own model, so they are no repeats."""
         is_repeat = self._is_old and key in self._counted
         self._counted.add(key)
-        return not is_repeat or monitor in self._list_training_metrics()
+        last = self._values.get(key, math.nan)
+        self._values[key] = math.nan if value is None else float(value)
+        if not is_repeat:
+            return True
+        hook = self._find_training_hook(monitor)
+        if monitor is None or hook == "on_train_epoch_end":  # the value may come from the training or the validation
+            return not math.isclose(self._values[key], last, rel_tol=EQUAL_VALUE_RATIO)
+        return hook is not None
 
-    def _list_training_metrics(self) -> set[str]:
-        """They come from the peer's own model. At the end of an epoch, a module may also log those of validation."""
+    def _find_training_hook(self, monitor: str | None) -> str | None:
+        """Return the hook of the training that logs this metric, if there is one."""
         results = internals.list_result_collections(self._trainer)[0]
-        names: set[str] = set()
         for entry in results.values():
-            if entry.meta.fx != "on_train_epoch_end":
-                for on_step in False, True:
-                    names.update(internals.list_logged_names(results, entry, on_step))
-        return names
+            if any(monitor in internals.list_logged_names(results, entry, on_step) for on_step in (False, True)):
+                hook: str = entry.meta.fx
+                return hook
+        return None
+
+
+def _find_plateau_schedulers(scheduler: Any) -> dict[str, ReduceLROnPlateau]:
+    """Return the scheduler itself, or else those among its attributes, as behind a warm-up."""
+    if isinstance(scheduler, ReduceLROnPlateau):
+        return {"": scheduler}
+    attributes = getattr(scheduler, "__dict__", {})
+    return {f".{name}": part for name, part in attributes.items() if isinstance(part, ReduceLROnPlateau)}
 
 
 def _remove_wrappers(state_dict: Method) -> dict[str, Any]:
