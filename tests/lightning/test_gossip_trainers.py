@@ -259,6 +259,20 @@ def test_a_subclass_keeps_its_own_names_of_attributes_and_arguments(monkeypatch)
     assert [vars(gossip)["_saved"] for _, gossip in results] == [[0], [1], [2]]
 
 
+def test_an_earlier_callback_gets_the_validated_model_at_the_end_of_an_epoch():
+    def compare(trainer, module):
+        is_validated[module.index].append(module.head.weight.equal(module.validated[-1]))
+
+    is_validated = [], [], []
+    keeper = callbacks.LambdaCallback(on_train_epoch_end=compare)
+    often, usual = make_modules(sites.Plain), make_modules(sites.Plain)
+    fit_sites(often, lambda index: [keeper], gossip={"every_n_steps": 5})
+    fit_sites(usual, gossip={"every_n_steps": 5}, limit_val_batches=0)
+    assert is_validated[0][:3] == [False] * 3
+    assert is_validated[1][:3] == [True] * 3
+    assert are_equal([often[1], usual[1]])
+
+
 def test_a_buffer_that_validation_sets_is_kept(caplog):
     class Calibrated(sites.Plain):
         def on_validation_epoch_end(self):

@@ -114,7 +114,8 @@ class RobustGossip(Callback):
             position = others.index(self)
             trainer.callbacks = [*others[:position], *averaging, *others[position:]]
         self._peer = self._make_peer(pl_module, local=self._local)
-        self._run = GossipRun(trainer, self._peer, self._local, self._every_n_steps, self._between_mixes == "own")
+        shows_own = self._between_mixes == "own"
+        self._run = GossipRun(trainer, self, self._peer, self._local, self._every_n_steps, shows_own)
         saved, self._resumed_entries = self._resumed_entries, None
         self._run.join(saved or {})
 

@@ -35,8 +35,15 @@ class GossipRun:
     """
 
     def __init__(
-        self, trainer: Any, peer: GossipPeer, local: Sequence[str], every_n_steps: int | None, shows_own: bool
+        self,
+        trainer: Any,
+        callback: Any,
+        peer: GossipPeer,
+        local: Sequence[str],
+        every_n_steps: int | None,
+        shows_own: bool,
     ) -> None:
+        self._callback = callback
         self._every_n_steps = every_n_steps
         self._shows_own = shows_own
         self._trainer = trainer
@@ -176,6 +183,7 @@ class GossipRun:
             (validation, "run", self._validate),
             (validation, "on_run_start", self._start_validation),
             (validation, "on_run_end", self._end_validation),
+            (self._callback, "on_train_epoch_end", self._end_validated_epoch),
             (strategy, "on_train_batch_start", self._begin_batch),  # it follows all other such hooks
             (strategy, "lightning_module_state_dict", self._make_state_dict),  # no hook sees a checkpoint of weights
         ]
@@ -188,8 +196,19 @@ class GossipRun:
             self._note_first_model()
             self._mixed_model.load()
         outputs = run_loop(*args, **kwargs)
-        self._mixed_model.restore(may_wait=True)
+        if not self._is_epoch_over():
+            self._mixed_model.restore(may_wait=True)
         return outputs
+
+    def _is_epoch_over(self) -> bool:
+        trainer = self._trainer
+        batches = trainer.fit_loop.epoch_loop.batch_idx + 1
+        return bool(trainer.is_last_batch or trainer.should_stop or batches == trainer.num_training_batches)
+
+    def _end_validated_epoch(self, run_hook: Method, *args: Any, **kwargs: Any) -> Any:
+        """Earlier callbacks have had the validated model, which they may keep as the best one."""
+        self._mixed_model.restore(may_wait=True)
+        return run_hook(*args, **kwargs)
 
     def _start_validation(self, run_hooks: Method) -> None:
         run_hooks()
