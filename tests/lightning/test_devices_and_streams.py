@@ -109,7 +109,7 @@ def test_the_loader_decides_unless_the_option_does(four_rank_reports, two_rank_r
     assert run["aggregator"] == aggregator
     (choice,) = [line for line in run["log"] if '"auto" selects' in line]
     assert aggregator in choice
-    assert not any("0.1" in line.split("weights")[0] for line in run["log"])  # of buffers and metrics in that version
+    assert not any("keep this" in line for line in run["log"])  # the choices for buffers and metrics
     if case in two_rank_reports["trainers"]:
         assert two_rank_reports["trainers"][case]["aggregator"] == CLIPPING_RULE
         assert "not from an attacker" in two_rank_reports["trainers"][case]["log"][0]

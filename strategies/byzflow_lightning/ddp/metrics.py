@@ -218,8 +218,8 @@ class LoggedMetrics:
             self.rule = "pooled"
             if self.trainer.is_global_zero:
                 log.warning(
-                    "the metric %s counts the samples of all ranks since byzflow 0.2: pass metrics='trimmed' to "
-                    "RobustDDP for the trimmed mean over the ranks of 0.1, or metrics='pooled' to keep this",
+                    "the metric %s counts the samples of all ranks: pass metrics='trimmed' to "
+                    "RobustDDP for the trimmed mean over the ranks, or metrics='pooled' to keep this",
                     name,
                 )
 

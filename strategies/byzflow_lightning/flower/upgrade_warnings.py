@@ -15,16 +15,16 @@ from byzflow_lightning.flower.callbacks import TrainingMetrics
 from byzflow_lightning.packages import Callback
 
 PROXIMAL_TERM = (
-    "client_app adds FedProx's term since byzflow 0.2, so a module that adds it too has it twice: pass "
-    "client_app(proximal=False) to leave it to the module as in 0.1, or proximal=True to keep this"
+    "client_app adds FedProx's term, so a module that adds it too has it twice: pass "
+    "client_app(proximal=False) to leave it to the module, or proximal=True to keep this"
 )
 SECOND_EPOCH = (
-    "a round of client_app goes on after one epoch since byzflow 0.2, until another limit ends it: add "
-    "'max_epochs': 1 to trainer for the rounds of 0.1, or 'max_epochs': None to keep this"
+    "a round of client_app goes on after one epoch, until another limit ends it: add "
+    "'max_epochs': 1 to trainer for one epoch, or 'max_epochs': None to keep this"
 )
 VALIDATION = (
-    "client_app validates within a round since byzflow 0.2, and that changes this training: add "
-    "'limit_val_batches': 0 to trainer for the rounds of 0.1, or 'limit_val_batches': 1.0 to validate"
+    "client_app validates within a round, and that changes this training: add "
+    "'limit_val_batches': 0 to trainer to skip the validation, or 'limit_val_batches': 1.0 to validate"
 )
 
 

@@ -26,9 +26,9 @@ INPUTS = [[1.0, 0.0], [1.0, 0.0], [0.0, 1000.0]]
 
 @contextmanager
 def capture_upgrade_warnings():
-    """Collect the lines of this rank that speak of version 0.2."""
+    """Collect the lines of this rank that offer a choice of behaviour."""
     lines, handler, logger = [], logging.Handler(), logging.getLogger("byzflow_lightning")
-    handler.emit = lambda record: lines.extend(line for line in [record.getMessage()] if "byzflow 0.2" in line)
+    handler.emit = lambda record: lines.extend(line for line in [record.getMessage()] if "keep this" in line)
     level = logger.level
     logger.setLevel(logging.WARNING)
     logger.addHandler(handler)

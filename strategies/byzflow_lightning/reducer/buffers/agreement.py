@@ -406,8 +406,8 @@ class BufferAgreement:
             if name in self._last and values.is_floating_point() and (values[1:] - values[:1]).abs().gt(0).any():
                 self._should_warn = False
                 log.warning(
-                    "the buffer %s differs between the ranks, and does not get their median since byzflow 0.2: pass "
-                    "buffers='median' to RobustDDP or RobustReducer for the median of 0.1, or buffers='select' to "
+                    "the buffer %s differs between the ranks, and does not get their median: pass "
+                    "buffers='median' to RobustDDP or RobustReducer for the median, or buffers='select' to "
                     "keep this",
                     name,
                 )

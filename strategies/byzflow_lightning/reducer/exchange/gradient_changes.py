@@ -18,8 +18,8 @@ from byzflow_lightning.reducer.host.copies import HostCopy
 
 COMPARE_VALUES_EVERY = 32  # steps; the first so many steps all compare values
 CHANGED_GRADIENTS = (
-    "the loop changes gradients between backward and reduce, where they are the aggregate since byzflow 0.2: pass "
-    "RobustReducer(aggregate_in='reduce') to change each rank's own gradient as in 0.1, or aggregate_in='backward' "
+    "the loop changes gradients between backward and reduce, where they are the aggregate: pass "
+    "RobustReducer(aggregate_in='reduce') to change each rank's own gradient, or aggregate_in='backward' "
     "to keep this"
 )
 
