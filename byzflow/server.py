@@ -226,6 +226,10 @@ class RobustServer:
 
         session = _Session(pickles.unpack_rule(Tolerance, plain["rule"]), HOSTS_BY_NAME[plain["host"]])
         pickles.restore_session(session, JOURNAL_PARTS, plain)
+        if plain["pool"] is not None:
+            from byzflow.actors.loss_pool import unpack_pool
+
+            session.pool = unpack_pool(plain["pool"], session.server_loss)
         session.journal.rounds = [pickles.unpack_fields(Round, round) for round in plain["rounds"]]
         return session
 

@@ -127,6 +127,13 @@ def make_pool(pool: str | ActorPool, operator: Operator, loss: Loss | str | None
     return RoundPool(pool, operator) if loss is None else LossPool(pool, operator, loss)
 
 
+def unpack_pool(state: dict[str, Any], loss: Loss | str | None) -> RoundPool:
+    """Return a pool from the `__getstate__` of one that `make_pool` has made."""
+    pool = object.__new__(RoundPool if loss is None else LossPool)
+    pool.__setstate__(state)
+    return pool
+
+
 class _LacksLoss(NamedTuple):
     worker: str
 

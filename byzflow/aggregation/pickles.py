@@ -92,15 +92,10 @@ def unpack_rule(kind: type[Rule], plain: Plain) -> Rule:
 
 
 def restore_session(session: ServerSession, parts: dict[str, str], plain: Plain) -> None:
+    """Restore all but the pool."""
     if "standings" in plain["parts"]:
         session._standings = Standings()
     restore_parts(session, SESSION_PARTS | parts, plain["parts"])
     session.state = unpack_tables(plain["state"])
     if plain["owns state"]:
         session._own_state = session.state
-    if plain["pool"] is not None:
-        from byzflow.actors.loss_pool import LossPool
-        from byzflow.actors.round_pool import RoundPool
-
-        session.pool = object.__new__(RoundPool if session.server_loss is None else LossPool)
-        session.pool.__setstate__(plain["pool"])

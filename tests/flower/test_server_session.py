@@ -18,7 +18,7 @@ import byzflow_flower
 from byzflow import RobustServer, make_verdict
 from byzflow_flower import Robust
 from byzflow_flower.robust.strategy import get_run
-from tests.flower.test_gross_faults import FAULTS, START, make_reply, protect, train
+from tests.flower.gross_faults import FAULTS, START, make_reply, protect, train
 
 pytestmark = pytest.mark.medium
 PUBLIC = {"Robust", "RobustServer", "RoundAudit", "Rejection", "Verdict", "ActorPoolConfig"}

@@ -113,6 +113,10 @@ def unpack_run(plain: Plain) -> RobustRun:
     rule = RoundSettings("mean")  # each call borrows that of `Robust`
     session = RoundAggregator(rule, model, nodes, noise, None, wrapped.check_missing_votes, server_loss=loss)
     pickles.restore_session(session, SESSION_PARTS, plain["session"])
+    if plain["session"]["pool"] is not None:
+        from byzflow.actors.loss_pool import unpack_pool
+
+        session.pool = unpack_pool(plain["session"]["pool"], loss)
     grace = None if plain["grace"] is None else Grace(plain["grace"])
     stragglers = Stragglers(plain["hung timeouts"])
     run = RobustRun(nodes, session, wrapped, _unpack_trail(plain), None, grace=grace, stragglers=stragglers)
