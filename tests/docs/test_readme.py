@@ -43,7 +43,7 @@ def test_three_lines_of_code_withstand_two_malicious_clients(readme_namespace, i
 def test_the_commands_are_there() -> None:
     targets = re.findall(r"^([a-z-]+):.*## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
     readme_targets = re.findall(r"make ([a-z-]+)", README)
-    assert {"test"} <= set(readme_targets) <= set(targets)
+    assert {"demo", "test"} <= set(readme_targets) <= set(targets)
 
 
 def test_the_lightning_table_has_the_measured_figures() -> None:
