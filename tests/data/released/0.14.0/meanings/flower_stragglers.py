@@ -61,3 +61,8 @@ def a_hung_client_costs_two_timeouts():
 @program
 def grace_leaves_a_slow_client_behind():
     return {"slow": run(90, grace=5), "in time": run(14, grace=5)}
+
+
+@program
+def hung_timeouts_sets_the_wait():
+    return {str(count): run(math.inf, hung_timeouts=count) for count in (1, 3, None)}

@@ -165,3 +165,14 @@ def opt_mixture_moves_the_result_from_its_target():
 def a_spec_names_the_definition_of_another_library():
     specs = ("krum", "krum(preset=byzfl)", "multi_krum", "multi_krum(preset=byzfl)", "centered_clipping(preset=byzfl)")
     return {spec: byzflow.aggregate(spec, ROWS, f=2) for spec in specs}
+
+
+@program
+def zero_updates_make_a_suspect_only_without_earlier_training():
+    server = byzflow.RobustServer("median", f=2)
+    generator = torch.Generator().manual_seed(0)
+    for number in range(8):
+        updates = 1 + 0.3 * torch.randn(7, 40, generator=generator)
+        updates[: 1 + (number > 2)] = 0
+        server.aggregate(dict(enumerate(updates)))
+    return {entry.participant: entry.kind for entry in byzflow.make_verdict(server).entries}

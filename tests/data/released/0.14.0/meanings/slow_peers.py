@@ -58,3 +58,28 @@ def peers_keep_local_arrays_and_agree_on_first_buffers():
         return model.state_dict()
 
     return run_in_forks(run_site, 3)[0]
+
+
+@program
+def peers_keep_common_numbers_and_report_a_cut():
+    peers = [f"127.0.0.1:{reserve_port()}" for _ in range(3)]
+
+    def run_site(index):
+        model = torch.nn.BatchNorm1d(4)
+        model.criterion = torch.nn.CrossEntropyLoss(torch.tensor([9.0, 1.0, 2.0]).roll(index))
+        model.register_buffer("ids", torch.tensor([2**62 + 1]))
+        model.register_buffer("threshold", torch.tensor(float("nan")))
+        with byzflow.GossipPeer(model, peers, index) as peer:
+            for _ in range(2 if index else 4):
+                model.weight.data[1:] -= 0.1 * (1 + index)
+                model.running_mean += index
+                peer.mix()
+        return {
+            "is untrained weight exact": model.weight[0].item() == 1,
+            "ids": str(model.ids.item()),
+            "running_mean": model.running_mean,
+            "class weights": model.criterion.weight,
+            "is cut short": "cut short" in byzflow.make_verdict(peer).training,
+        }
+
+    return run_in_forks(run_site, 3)[0]
