@@ -113,7 +113,7 @@ def run_server(server, rounds, model=START, first=1, sites=10):
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"server_loss": measure_distance}, {"aggregator": "krum"}, {"pool": "thread:"}], ids=str
+    "options", [{}, {"server_loss": measure_distance}, {"aggregator": "krum"}, {"pool": "thread:"}], ids=",".join
 )
 @pytest.mark.parametrize("sites", [10, 60])
 def test_a_pickled_server_names_only_public_classes_and_goes_on_alike(options, sites):
