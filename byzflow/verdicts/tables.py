@@ -39,10 +39,8 @@ class SharedTable(Mapping[Any, Any]):
         table._size = size
         return table
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        from byzflow.verdicts.verdict import Verdict
-
-        return Verdict._unpickle_table, (self._parts, self._size)
+    def get_parts(self) -> tuple[Sequence[Mapping[Any, Any]], int]:
+        return self._parts, self._size
 
     def __getitem__(self, node: Any) -> Any:
         value = next((part[node] for part in self._parts if node in part), None)

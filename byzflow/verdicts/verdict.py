@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copyreg
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -234,6 +235,13 @@ class Verdict:
     def _unpickle_table(cls, parts: Sequence[Mapping[Any, Any]], size: int) -> SharedTable:
         """Pickles name this method in place of a private class, so its name must not change."""
         return SharedTable.from_parts(parts, size)
+
+
+def _reduce_table(table: SharedTable) -> tuple[Any, ...]:
+    return Verdict._unpickle_table, table.get_parts()
+
+
+copyreg.pickle(SharedTable, _reduce_table)
 
 
 def split_verdict(verdict: Verdict) -> tuple[list[str], Sequence[Entry], list[str]]:

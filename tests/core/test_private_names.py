@@ -95,7 +95,6 @@ OLD_PICKLE_NAMES = {
     "byzflow.learning.learner": {"_draws"},
     "byzflow.learning.model_vector": {"_places"},
     "byzflow.topology.varying": {"_drawn"},
-    "byzflow.verdicts.tables": {"_unpickle_table"},  # of Verdict
     "byzflow.aggregation.pickles": {"_loss_check", "_monitor", "_own_state", "_standings"},
     "byzflow_flower.robust.pickles": {"_changes", "_kept_reports", "_model", "_noise", "_participants", "_repeats"}
     | {"_strategy"},
