@@ -19,12 +19,17 @@ from byzflow.aggregation.declared_sizes import check_sizes
 from byzflow.aggregation.monitor import resemble_models
 from byzflow.aggregation.participation import MIN_ASKED, LogBackoff, resolve_aggregator
 from byzflow.aggregation.round_runner import node_sort_key
-from byzflow.aggregation.sent_updates import SentUpdates, describe_form, make_zero_update, make_zeros_of_form
+from byzflow.aggregation.sent_updates import (
+    SentUpdates,
+    describe_form,
+    is_validation_loss,
+    make_zero_update,
+    make_zeros_of_form,
+)
 from byzflow.aggregation.server_round import RoundResult, run_round
 from byzflow.aggregation.session import ServerSession
 from byzflow.aggregation.state import as_checkpoint_error, decode_state, encode_state
 from byzflow.aggregation.tolerance import DEFAULT_NUM_ROUNDS, Tolerance
-from byzflow.aggregation.validation_loss import ValidationLoss
 from byzflow.common import formats
 from byzflow.common.name_lists import join_names
 from byzflow.common.output_files import prepare_rounds_file
@@ -342,7 +347,7 @@ class RobustServer:
     def _check_loss_of_updates(self) -> None:
         """Raise ArgumentError for a loss that cannot know the model to which an update is added."""
         advice = "call aggregate(models, start=model), with the model that you sent"
-        if isinstance(self._runner.server_loss, ValidationLoss):
+        if is_validation_loss(self._runner.server_loss):
             raise ArgumentError(f"ValidationLoss needs whole models: {advice}")
         if self._runner.pool is not None:
             raise ArgumentError(f"the pool's copies of server_loss do not follow your model: {advice}")

@@ -30,7 +30,6 @@ from byzflow.aggregation.state_dicts import (
     read_arrays,
     restore_containers,
 )
-from byzflow.aggregation.validation_loss import ValidationLoss
 from byzflow.common.numerics import is_finite
 from byzflow.common.torch_internals import shares_memory
 from byzflow.engine.result import Aggregation
@@ -183,7 +182,7 @@ class SentUpdates(RoundUpdates):
     def _match_start(self, original: Arrays) -> None:
         """Give the accepted models the types of `start`. `original` has the arrays of which `start` has copies."""
         loss = self._runner.server_loss
-        may_be_overwritten = loss is not None and self._runner.pool is None and not isinstance(loss, ValidationLoss)
+        may_be_overwritten = loss is not None and self._runner.pool is None and not is_validation_loss(loss)
         for arrays in self.accepted.values():
             own = {name: x for name, x in arrays.items() if _locate_array(x) != _locate_array(original[name])}
             if may_be_overwritten and any(map(_belongs_to_module, own.values())):  # the loss may load models into it
@@ -243,6 +242,12 @@ def make_zero_update(update: Any) -> Any:
     if isinstance(update, np.ndarray):
         return np.zeros_like(update)
     return restore_containers(update, {name: make_zero_update(array) for name, array in read_arrays(0, update).items()})
+
+
+def is_validation_loss(loss: object) -> bool:
+    from byzflow.aggregation.validation_loss import ValidationLoss  # only servers with a loss need its modules
+
+    return isinstance(loss, ValidationLoss)
 
 
 def describe_form(update: Any) -> list[Any]:
