@@ -4,8 +4,10 @@ import pytest
 import torch
 
 import byzflow
+from byzflow.aggregation.bias_test import PAIR_SCALARS
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.sender_history import COLUMNS, HISTORY, stack_entries
+from byzflow.passes import PerRow
 from byzflow.rows import Rows
 
 RULE = "monitored_mean(detect_bias=true)"
@@ -95,9 +97,56 @@ def test_equal_senders_with_rounding_errors_all_stay():
     assert aggregate_steps(steps)[0].all()
 
 
-def test_another_model_begins_with_new_sums():
+def test_other_parameters_get_new_sums_and_keep_the_exclusion():
     _, state = aggregate_steps(draw_gradients(50, bias=0.4))
-    assert aggregate_steps(draw_gradients(1)[..., :100], state=state)[0].all()
+    weights, _ = aggregate_steps(draw_gradients(150)[..., :100], state=state)
+    assert not weights[:90, 0].any()
+    assert weights[:, 1:].all()
+    assert weights[-1].all()
+
+
+def draw_repeated_batches(steps, repeats):
+    """Each batch has its own norm, as with long tails."""
+    batches = steps // repeats
+    return (draw_gradients(batches) * torch.randn(batches, 4, 1).exp()).repeat_interleave(repeats, 0)
+
+
+@pytest.mark.parametrize("repeats", [5, 30])
+def test_repeated_batches_are_no_new_evidence(repeats):
+    steps = draw_repeated_batches(240, repeats)
+    assert not aggregate_steps(steps, "monitored_mean")[0].all()
+    assert aggregate_steps(steps)[0].all()
+
+
+def test_a_gross_fault_is_excluded_among_repeated_batches():
+    steps = draw_repeated_batches(150, 5)
+    steps[50:, 0] *= -100
+    weights, _ = aggregate_steps(steps)
+    assert not weights[120:, 0].any()
+    assert weights[:, 1:].all()
+
+
+@pytest.mark.parametrize("attacker", range(3))
+def test_an_attacker_that_chooses_the_steps_cannot_delay_its_exclusion(attacker):
+    """It sends NaN unless the honest senders move further apart, so that their sums get only such steps."""
+    first, second = (sender for sender in range(3) if sender != attacker)
+    steps = 1 + torch.randn(220, 3, 20)
+    steps[200:, attacker] *= -10
+    drift, state = torch.zeros(20), None
+    for rows in steps[:200]:
+        if drift @ (rows[first] - rows[second]) < 0.5 * drift.norm():
+            rows[attacker] = torch.nan
+        else:
+            drift += rows[first] - rows[second]
+        _, state = aggregate_steps([rows], state=state)
+    assert aggregate_steps(steps[200:], state=state)[0][-1, attacker] == 0
+
+
+def test_a_state_without_the_columns_of_the_pairs_continues():
+    steps = draw_gradients(70, bias=0.4)
+    _, state = aggregate_steps(steps[:15])
+    old_state = {HISTORY: PerRow(entry[:-PAIR_SCALARS] for entry in state[HISTORY])}
+    assert torch.equal(aggregate_steps(steps[15:], state=old_state)[0], aggregate_steps(steps[15:], state=state)[0])
 
 
 def test_the_state_has_about_4_kb_for_each_of_any_number_of_senders():

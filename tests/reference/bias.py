@@ -1,4 +1,4 @@
-"""The bias test of `monitored_mean`, in plain NumPy: a matrix for the sketch, and loops over senders."""
+"""The sequential tests of `monitored_mean`, in plain NumPy: a matrix for the sketch, and loops over senders."""
 
 import hashlib
 import math
@@ -29,18 +29,42 @@ class BiasReference:
         self.sums = np.zeros((n, self.matrix.shape[1]))
         self.variances = np.zeros(self.matrix.shape[1])
         self.spreads, self.walks, self.evidence, self.steps, self.exclusions = np.zeros((5, n))
+        self.pair_squares, self.pair_walk = np.zeros(n), 0.0
+        self.symptom_evidence = np.zeros((3, n))
         self.persistence = 0.0
         self.threshold = math.log(1e5 * n)
 
     def find_reference(self, values):
         return np.sort(values, axis=0)[-1 - self.f]
 
+    def discount(self, log_ratio):
+        return log_ratio / max(1, self.persistence / 1.5) - 0.05
+
+    def add_scores(self, scores):
+        """Advance the evidence of the three other symptoms. This comes first in a step."""
+        for evidence, likelihoods in zip(self.symptom_evidence, np.exp(3 * scores), strict=True):
+            for i in range(self.n):
+                surplus = max(evidence[i] - self.threshold, 0)
+                gain = self.discount(math.log(likelihoods[i] / likelihoods.mean()))
+                evidence[i] = max(evidence[i] - 0.1 * surplus + gain, 0)
+
+    def add_pair_steps(self, whitened):
+        for i in range(self.n):
+            step, direction = whitened[i] - whitened[(i + 1) % self.n], self.sums[i] - self.sums[(i + 1) % self.n]
+            norms = np.linalg.norm(step) * np.linalg.norm(direction)
+            cosine = step @ direction / norms if norms else 0
+            length = 0.99 * math.sqrt(self.pair_squares[i])
+            self.pair_squares[i] = (length + cosine) ** 2 + 1 - cosine**2
+        self.pair_walk = 0.99**2 * self.pair_walk + 1
+
     def add_step(self, rows, shares, was_faulty, is_faulty):
         """`was_faulty` and `is_faulty` are the exclusions for other symptoms, before and after this step."""
         included = [i for i in range(self.n) if not was_faulty[i] and not self.steps[i]]
         sketches = shares[:, None] * (rows @ self.matrix)
         deviations = sketches - sketches[included].mean(0)
-        whitened = deviations / np.sqrt(self.variances + 0.1 * self.variances.mean() + 1e-30)
+        scales = np.sqrt(self.variances + 0.1 * self.variances.mean() + 1e-30)
+        self.add_pair_steps(rows @ self.matrix / scales)
+        whitened = deviations / scales
         whitened /= self.find_reference(np.linalg.norm(whitened, axis=1))
         gains = np.array([self.compute_gain(i, whitened, included) for i in range(self.n)])
         for i in range(self.n):
@@ -62,7 +86,7 @@ class BiasReference:
         along = whitened[members] @ self.sums[i] / np.linalg.norm(self.sums[i])
         self.spreads[i] = 0.9 * self.spreads[i] + 0.1 * along.var() if self.spreads[i] else along.var()
         likelihoods = np.exp(along / math.sqrt(self.spreads[i]))
-        return math.log(0.3 + 0.7 * likelihoods[0] / likelihoods.mean()) - 0.05
+        return self.discount(math.log(0.3 + 0.7 * likelihoods[0] / likelihoods.mean()))
 
     def find_far_senders(self):
         distances, persistences = np.zeros((2, self.n))
@@ -70,7 +94,8 @@ class BiasReference:
             squares = ((self.sums - self.sums[i]) ** 2).sum(1)
             distances[i] = math.sqrt(sorted(squares)[self.f])
             persistences[i] = sorted(squares / (self.walks + self.walks[i]))[self.f]
-        self.persistence = max(0.997 * self.persistence, self.find_reference(persistences))
+        limit = sorted(self.pair_squares)[-1 - 2 * self.f] / self.pair_walk
+        self.persistence = max(0.997 * self.persistence, min(self.find_reference(persistences), limit))
         is_far = distances > 1.25 * self.find_reference(distances)
         if self.persistence > 1.5:
             return is_far & (persistences > 6 * self.persistence)

@@ -5,7 +5,7 @@ import pytest
 
 from byzflow.aggregation.bias_test import BiasTest
 from byzflow.aggregation.participation import aggregate_round
-from byzflow.aggregation.sender_history import HISTORY
+from byzflow.aggregation.sender_history import HISTORY, SenderHistory
 from byzflow_aggregators.auto.monitored_mean import MonitoredMean
 from tests.reference.bias import BiasReference
 
@@ -26,20 +26,35 @@ def draw_steps(case, n, f):
     elif case == "fixed shards":
         rows += 0.15 * offsets
         rows[100:, 0] += 1.5 * offsets[0]
+    elif case == "repeated batches":
+        rows = rows[::5].repeat(5, 0)
+        rows[100:, 0] *= -10
     return rows
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    ("case", "n", "f"), [("bias", 3, 1), ("accomplices and a fault", 7, 2), ("spikes", 4, 1), ("fixed shards", 5, 1)]
+    ("case", "n", "f"),
+    [
+        ("bias", 3, 1),
+        ("accomplices and a fault", 7, 2),
+        ("spikes", 4, 1),
+        ("fixed shards", 5, 1),
+        ("repeated batches", 4, 1),
+    ],
 )
 def test_each_step_equals_the_reference(case, n, f, monkeypatch):
-    shares, add_step = [], BiasTest.add_step
+    shares, add_step, add_scores = [], BiasTest.add_step, SenderHistory.add_scores
 
     def record_shares(self, gram, step_shares, *rest):
         shares[:] = step_shares
         add_step(self, gram, step_shares, *rest)
 
+    def pass_scores(self, scores, *rest, **options):
+        reference.add_scores(scores)
+        add_scores(self, scores, *rest, **options)
+
+    monkeypatch.setattr(SenderHistory, "add_scores", pass_scores)
     monkeypatch.setattr(BiasTest, "add_step", record_shares)
     reference, state, was_faulty, excluded = BiasReference(n, f, SIZES), {}, np.zeros(n, bool), []
     for rows in draw_steps(case, n, f):
@@ -52,9 +67,10 @@ def test_each_step_equals_the_reference(case, n, f, monkeypatch):
         was_faulty = is_faulty
         np.testing.assert_allclose(test._sums, reference.sums, atol=1e-4)
         np.testing.assert_allclose(test._evidence, reference.evidence, atol=1e-3)
+        np.testing.assert_allclose(test.history.evidence, reference.symptom_evidence, atol=1e-3)
         np.testing.assert_allclose(test._persistence, reference.persistence, rtol=1e-4)
         assert test.excluded_steps.tolist() == reference.steps.tolist()
         assert (result.weights == 0).tolist() == (is_faulty | (reference.steps > 0)).tolist()
-        excluded.append(reference.steps.any())
+        excluded.append(is_faulty[0] if case == "repeated batches" else reference.steps.any())
     assert any(excluded)
-    assert reference.persistence > 1.5 or case != "fixed shards"
+    assert reference.persistence > 1.5 or case not in ("fixed shards", "repeated batches")

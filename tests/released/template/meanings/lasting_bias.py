@@ -19,3 +19,14 @@ def only_detect_bias_excludes_a_biased_sender():
         return sorted(outcome.excluded)
 
     return {rule: list_excluded(rule) for rule in ("monitored_mean", "monitored_mean(detect_bias=true)")}
+
+
+@program
+def repeated_batches_exclude_nobody_with_detect_bias():
+    def has_exclusion(rule):
+        generator = np.random.RandomState(0)
+        server = byzflow.RobustServer(rule, f=1)
+        batches = generator.randn(3, 4, 600) * np.array([1, 1, 1, 4])[:, None]
+        return any(server.aggregate(dict(enumerate(updates))).excluded for updates in batches.repeat(15, 0))
+
+    return {rule: has_exclusion(rule) for rule in ("monitored_mean", "monitored_mean(detect_bias=true)")}
