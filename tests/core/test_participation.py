@@ -109,10 +109,11 @@ def test_a_round_without_a_usable_vector_is_an_error_and_so_is_an_f_that_was_nev
 def test_per_row_state_follows_its_rows() -> None:
     operator = byzflow.parse("foolsgold")
     rows = draw_honest_vectors(4)
-    rows[1] = torch.nan
     state = aggregate_round(operator, rows, missing=2).state
-    next_result = aggregate_round(operator, draw_honest_vectors(4), extras=state)
-    assert torch.isfinite(next_result.value).all()
+    later = 2 * rows
+    later[1] = torch.nan
+    history = aggregate_round(operator, later, missing=2, extras=state).state["history"]
+    torch.testing.assert_close(torch.stack(list(history)), rows + later.nan_to_num(0))
 
 
 def test_the_default_and_settings_that_protect_nobody() -> None:

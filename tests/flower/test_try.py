@@ -201,13 +201,14 @@ def test_an_app_that_samples_too_few_clients_trains_nothing_first(app_folder: Pa
     server = app_folder / "tried_app" / "server_app.py"
     server.write_text(server.read_text().replace("fraction_evaluate=fraction_evaluate)", "fraction_train=0.2)"))
     client = app_folder / "tried_app" / "client_app.py"
-    client.write_text(
-        client.read_text().replace("loss = train_fn(", "open('trained', 'w').close()\n    loss = train_fn(")
-    )
+    marker = app_folder.parent / "trained"  # the app runs in a copy of its folder
+    marking = f"open({str(marker)!r}, 'w').close()\n    loss = train_fn("
+    client.write_text(client.read_text().replace("loss = train_fn(", marking))
     result = invoke_try(str(app_folder), "--run-config", CONFIG, *ONLY_DEFAULT)
     assert (result.exit_code, result.stdout) == (2, "")
     assert re.search(r"2 clients.*caf\(f=2\) needs 5.*at least 5", result.stderr)
-    assert not list(app_folder.parent.rglob("trained"))
+    assert marking in client.read_text()
+    assert not marker.exists()
 
 
 def test_an_error_of_the_server_app_is_one_line(app_folder: Path) -> None:
