@@ -51,6 +51,9 @@ def assert_rounds_match_reference(rounds, examples):
         expected = reference.run_round(2, updates, *facts.values())
         assert state.get("raised_f", 2) == reference.f
         assert np.allclose(result.value, expected.step, 1e-7, 1e-7)
+        names = ("usual_norm", "peak_median", "stretch_limit")
+        expected_state = (reference.usual_norm, reference.peak_median, reference.limit)
+        assert [state[name] for name in names] == pytest.approx(expected_state)
 
 
 def assert_runs_match_reference(count):

@@ -9,6 +9,9 @@ from byzflow.aggregation.exclusion import report_server_loss
 from tests.reference.vetted import VettedMeanReference
 
 CLASSES = 4
+# The rule's names of its scores, and the reference's.
+VETTED_SCORES = {name: name for name in ("harm_score", "harmful_rounds", "recent_rise", "recent_gain")}
+VETTED_SCORES |= {"slowness_score": "slowness", "skipped_rounds": "waited"}
 
 
 @dataclass(frozen=True)
@@ -149,13 +152,19 @@ def assert_rounds_match_reference(spec, make_reference, training, validates):
         assert np.allclose(np.concatenate(outcome.value), expected.step, 0, 1e-9 * training.lr), round
         report = report_server_loss(server._runner.operator, server._runner.state)
         assert bool(report.warning) == reference.doubts_loss, round
-        if isinstance(reference, VettedMeanReference):  # the cap of these averages seldom changes a decision
-            assert_averages_match_reference(server._runner.state, reference)
+        assert_scores_match_reference(server._runner.state, reference)
         federation.model = federation.model + expected.step
 
 
-def assert_averages_match_reference(state, reference):
-    for name in ("recent_rise", "recent_gain"):
-        for sender, memory in reference.senders.items():
-            average = float(state[name].get(sender) or 0)
-            assert np.isclose(average, memory.get(name, 0), 0, 1e-5), (name, sender)
+def assert_scores_match_reference(state, reference):
+    """A wrong score seldom changes a decision of a short training."""
+    is_vetted = isinstance(reference, VettedMeanReference)
+    for sender, memory in reference.senders.items():
+        scores = {"score": state["sender_evidence"][sender][0]} if memory else {}
+        if is_vetted:
+            scores |= {name: state[key].get(sender) or 0 for key, name in VETTED_SCORES.items()}
+        for name, score in scores.items():
+            assert abs(float(score) - memory.get(name, 0)) < 1e-5, (name, sender)
+    if is_vetted:
+        assert np.isclose(state.get("recent_spread", 0), reference.spread, 1e-5, 1e-7)
+        assert np.isclose(state.get("majority_rise", 0), np.sum(reference.median_rises), 0, 1e-7)
