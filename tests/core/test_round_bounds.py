@@ -1,0 +1,312 @@
+"""What a server accepts in a round, and how far senders can move BatchNorm's statistics."""
+
+from logging import INFO, WARNING
+from math import inf, nan
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+import byzflow
+from byzflow.aggregation import kappa_search, participation
+from byzflow.aggregation.declared_sizes import assess_protection, check_sizes
+from byzflow.aggregation.model_arrays import find_unnamed_statistics
+from byzflow.aggregation.participation import aggregate_round, compute_sample_f, resolve_aggregator
+from byzflow.aggregation.rank_checks import check_fsdp_aggregator
+from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.running_statistics import RunningStatistics
+from byzflow.aggregation.sender_history import COLUMNS, SenderHistory
+from byzflow.aggregation.server_loss import LossCheck
+from byzflow.aggregation.state_dicts import Records
+from byzflow.aggregation.tolerance import Tolerance
+from byzflow.errors import ArgumentError, ExtraError, NonFiniteRows, NotEnoughSenders, RowsError, SpecError
+from byzflow.operators import Exclusion
+
+UPDATE = {"weight": torch.ones(2), "running_var": torch.ones(1)}
+
+
+@pytest.mark.parametrize(
+    ("update", "reason"),
+    [
+        (UPDATE | {"weight": torch.ones(2, dtype=torch.bfloat16)}, ""),
+        (UPDATE | {"weight": np.ones(2)}, ""),
+        (UPDATE | {"weight": torch.ones(2, dtype=torch.complex64)}, "dtype is complex64"),
+        (UPDATE | {"weight": torch.ones(2, dtype=torch.float8_e4m3fn)}, "dtype is float8"),
+        (UPDATE | {"weight": np.array([1, None])}, "dtype is object"),
+        (UPDATE | {"weight": torch.ones(2).to_sparse()}, "dense array"),
+        (UPDATE | {"weight": torch.ones(2, device="meta")}, "dense array"),
+        (UPDATE | {0: torch.ones(2)}, "0 must be the name"),
+        (UPDATE | {"weight": torch.ones(2).long()}, "holds integers"),
+        (UPDATE | {"weight": torch.ones(3)}, "shape (3,)"),
+        (UPDATE | {"more": torch.ones(3)}, "unknown array 'more'"),
+        ({"weight": torch.ones(2)}, "lacks the array 'running_var'"),
+        (UPDATE | {"running_var": torch.tensor([nan])}, "'running_var' holds NaN"),
+        ("weights", "it is a str"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_an_update_of_another_form_is_rejected_with_its_reason(update, reason):
+    outcome = byzflow.RobustServer("median", 1).aggregate({0: update, 1: UPDATE, 2: UPDATE})
+    assert outcome.value["weight"].tolist() == [1, 1]
+    assert list(outcome.rejected) == ([0] if reason else [])
+    assert reason in outcome.rejected.get(0, "")
+
+
+def test_the_first_form_needs_more_than_f_senders_and_then_stays():
+    server = byzflow.RobustServer("median", 2)
+    with pytest.raises(RowsError, match="more than f=2 senders"):
+        server.aggregate({0: UPDATE, 1: UPDATE, 2: torch.ones(1), 3: None, 4: None})
+    assert server.aggregate({0: UPDATE, 1: UPDATE, 2: UPDATE, 3: torch.ones(1), 4: None}).rejected.keys() == {3}
+    with pytest.raises(ArgumentError, match="another model"):
+        server.aggregate(dict.fromkeys(range(5), torch.ones(1)), start=torch.ones(1))
+
+
+def test_a_round_needs_weights():
+    with pytest.raises(RowsError, match="no vector"):
+        byzflow.RobustServer("median", 1).aggregate(dict.fromkeys(range(3), torch.ones(1).long()))
+
+
+@pytest.mark.parametrize(
+    ("rows", "reason"), [([{}, {}], "row 0 is empty"), ([UPDATE, None], "row 1 is not of the same")]
+)
+def test_a_row_of_arrays_is_a_mapping_or_list_with_some(rows, reason):
+    with pytest.raises(RowsError, match=reason):
+        byzflow.aggregate("mean", rows)
+
+
+@pytest.mark.parametrize("count", [1, True, 2.0])
+def test_at_least_two_updates_are_validated(count):
+    byzflow.RobustServer(server_loss=len, max_validated=2)
+    with pytest.raises(SpecError, match="max_validated must"):
+        byzflow.RobustServer(server_loss=len, max_validated=count)
+
+
+@pytest.mark.parametrize(("n", "f"), [(0, 0), (1, 1), (1, -1)])
+def test_theory_needs_one_honest_row(n, f):
+    assert byzflow.theory("mean", 1, 0).valid
+    with pytest.raises(SpecError, match="0 <= f < n"):
+        byzflow.theory("mean", n, f)
+
+
+def test_theory_has_bounds_only_for_an_aggregator_with_enough_rows_and_an_honest_majority():
+    assert not byzflow.theory("krum", 4, 2).valid
+    assert [byzflow.theory("mean", n, 2).kappa_lower is None for n in (4, 5)] == [True, False]
+    with pytest.raises(SpecError, match="attack"):
+        byzflow.theory(byzflow.parse("alie", f=1), 5, 1)
+
+
+@pytest.mark.parametrize("f", [-1, True, 1.0])
+def test_f_is_a_count(f):
+    with pytest.raises(SpecError, match="f must be an int"):
+        resolve_aggregator("median", f)
+
+
+def test_peers_cannot_use_a_rule_for_the_matrices_of_updates():
+    assert resolve_aggregator("direction_filter | median", 1).needs_matrices
+    with pytest.raises(SpecError, match="matrices of updates"):
+        resolve_aggregator("direction_filter | median", 1, own=True)
+
+
+def test_a_rule_without_f_needs_2f_plus_one_participants_too():
+    assert participation.count_required_participants(byzflow.parse("mean"), 2) == 5
+    sizes = [
+        participation.find_min_sample_size(lambda f: byzflow.parse("median", f=0), 4, 2, 9, start=k) for k in (3, 4)
+    ]
+    assert sizes == [None, None]
+    assert participation.find_min_sample_size(lambda f: byzflow.parse("median", f=0), 5, 2, 9) == 5
+
+
+def test_a_peer_does_not_mix_without_its_own_model():
+    with pytest.raises(NonFiniteRows):
+        aggregate_round(byzflow.parse("median", f=1), torch.tensor([[nan], [1], [1], [1]]), neutral="own")
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"sample": 0}, {"sample": 6}, {"byzantine": -1}, {"byzantine": 6}, {"draws": 0}, {"risk": 0}, {"risk": 1}],
+)
+def test_the_f_of_a_sample_needs_a_possible_draw(change):
+    arguments = {"n": 5, "byzantine": 5, "sample": 5, "draws": 1, "risk": 0.5}
+    assert compute_sample_f(**arguments) == 5
+    with pytest.raises(SpecError, match="f of a sample"):
+        compute_sample_f(**arguments | change)
+
+
+@pytest.mark.parametrize(
+    ("spec", "sampled", "members", "f", "level"),
+    [
+        ("trimmed_mean", 10, 10, 2, INFO),
+        ("trimmed_mean", 5, 10, 2, INFO),
+        ("trimmed_mean", 4, 10, 1, WARNING),
+        ("trimmed_mean", 3, 10, 1, WARNING),
+        ("trimmed_mean", 2, 10, 1, INFO),
+        ("bulyan", 11, 11, 2, WARNING),
+        ("bulyan", 15, 15, 3, INFO),
+    ],
+)
+def test_without_f_a_fifth_is_tolerated_or_the_shortfall_is_warned_of(spec, sampled, members, f, level):
+    rule = Tolerance(spec)
+    assert rule.choose_f(sampled, members, 100) == f
+    assert rule.describe_f(f, sampled, members, 100, "loss")[0] == level
+
+
+@pytest.mark.parametrize(("sampled", "members", "remedy"), [(10, 14, "needs 15 members"), (10, 15, "at least 15")])
+def test_a_rule_that_needs_more_members_than_exist_is_named(sampled, members, remedy):
+    assert remedy in Tolerance("bulyan").describe_f(1, sampled, members, 100, "loss")[1]
+
+
+@pytest.mark.parametrize(
+    ("spec", "given", "f", "reason"),
+    [
+        ("centered_clipping(tau=1)", 1, 1, "cannot be combined"),
+        ("ios", 1, 1, "cannot be combined"),
+        ("median", 0, 0, "protects nothing"),
+        ("median", 1, 0, ""),
+        ("median", 0, 1, ""),
+    ],
+)
+def test_declared_sizes_need_a_rule_with_f_and_without_a_centre(spec, given, f, reason):
+    arguments = {0: 1}, byzflow.parse(spec, f=given), f
+    if reason:
+        with pytest.raises(SpecError, match=reason):
+            check_sizes(*arguments)
+    else:
+        assert check_sizes(*arguments) is None
+
+
+@pytest.mark.parametrize(
+    ("largest", "may_ruin", "needs_trust"),
+    [(11, False, False), (12, True, False), (39, True, False), (40, False, True)],
+)
+def test_f_sites_with_more_than_their_share_are_named(largest, may_ruin, needs_trust):
+    text, is_warning = assess_protection(dict(enumerate([largest, largest, *[10] * 8])), 2, None)
+    assert ("can ruin" in text, is_warning) == (may_ruin, needs_trust)
+
+
+def test_only_a_rule_that_knows_trust_or_the_mean_takes_trusted_nodes():
+    for spec in ("mean", "screened_mean(f=1)"):
+        byzflow.RobustServer(spec, trusted_nodes=[1])
+    with pytest.raises(SpecError, match="treats all nodes alike"):
+        byzflow.RobustServer("median", 1, trusted_nodes=[1])
+
+
+def test_fsdp_refuses_rules_for_single_parameters_and_undeclared_state():
+    check_fsdp_aggregator(byzflow.parse("median", f=1))
+    with pytest.raises(SpecError, match="single parameters"):
+        check_fsdp_aggregator(byzflow.parse("layerwise(rule=median)", f=1))
+    with pytest.raises(SpecError, match="remembers earlier steps in key"):
+        check_fsdp_aggregator(byzflow.parse("median", f=1), ["key"])
+
+
+@pytest.mark.parametrize("entry", [[0.0] * COLUMNS, torch.zeros(COLUMNS - 1), torch.zeros(1, COLUMNS)])
+def test_a_history_of_another_form_is_refused(entry):
+    assert SenderHistory.from_entries([torch.ones(COLUMNS), None]).excess.tolist() == [1, 0]
+    with pytest.raises(ExtraError, match="got the entry"):
+        SenderHistory.from_entries([entry])
+    with pytest.raises(ExtraError, match="got the shape"):
+        SenderHistory(np.ones((1, COLUMNS - 1)))
+
+
+def test_the_search_for_kappa_refuses_too_few_rows_and_too_many_sets(monkeypatch):
+    monkeypatch.setattr(kappa_search, "MAX_HONEST_SETS", 3)
+    assert len(kappa_search.kappa_search("median", 3, 1, evaluations=1, restarts=1).honest) == 2
+    with pytest.raises(SpecError, match="at most 3, got 4"):
+        kappa_search.kappa_search("median", 4, 1)
+    with pytest.raises(NotEnoughSenders):
+        kappa_search.kappa_search("median", 4, 2)
+
+
+def test_senders_cannot_fill_the_log(caplog):
+    runner = RoundRunner(byzflow.parse("mean"))
+    for node in [0, *range(12)]:
+        runner.log_once("kind", WARNING, "line", node)
+    assert len(caplog.records) == 10
+    caplog.clear()
+    runner.host = SimpleNamespace(exclusion_levels=(WARNING, 0), logger="byzflow")
+    for node in range(3):
+        runner._log_changes({}, {node: Exclusion("reason")}, 0)
+        runner._log_changes({node: Exclusion("reason")}, {}, 0)
+    assert caplog.text.count("is excluded") == 2
+
+
+@pytest.mark.parametrize(("infinite", "equal", "is_constant"), [(3, 3, True), (2, 2, False), (3, 2, False)])
+def test_an_array_with_inf_is_a_constant_if_most_rows_agree_on_it(infinite, equal, is_constant):
+    records = Records([{"mask": np.array([inf if row < infinite else 0, row >= equal])} for row in range(4)])
+    records.find_constants()
+    assert (not records.weight_names) == is_constant
+
+
+@pytest.mark.parametrize(("variances", "is_found"), [([1, 1, -1], True), ([1, -1], False), ([1, 1, -1, nan], True)])
+def test_unnamed_statistics_need_a_majority_of_positive_variances(variances, is_found):
+    models = [dict(enumerate([np.ones((1, 1)), *np.full((4, 1), float(value))])) for value in variances]
+    assert find_unnamed_statistics(*models) == [3, 4] * is_found
+
+
+def make_statistics(changes, f=1, name="running_mean", sizes=(), may_be_outvoted=False):
+    """Return the statistics of a round in which the senders change one number, which was 1."""
+    runner = SimpleNamespace(raised_f=0, trusted=(), list_exclusions=lambda senders: {}, tolerates_minority=True)
+    runner.may_be_outvoted = may_be_outvoted
+    start = {name: np.ones(1)}
+    updates = SimpleNamespace(start=start, origin=start, buffers=start, buffer_f=f, senders=range(len(changes)))
+    updates.models = [{name: np.array([1.0 + change])} for change in changes]
+    updates.sizes = updates.member_sizes = updates.examples = sizes
+    return RunningStatistics(runner, updates)
+
+
+@pytest.mark.parametrize(
+    ("changes", "sizes", "mean"),
+    [
+        ([0, 1, 2, 99], (), 1.5),
+        ([99], (), 0),
+        ([1, 1, 1, 1, 99], [1, 1, 1, 1, 2], 1),
+        ([1, 1, 1, 1, 99], [1, 1, 1, 1, 4], 3.5),
+        ([1] * 7 + [4, 99], [2] * 7 + [4, 4], (14 + 8 * 4) / 22),
+        ([1] * 12 + [4, 5], [1] * 12 + [3, 3], (12 + 6 * 4) / 18),
+    ],
+)
+def test_statistics_are_clipped_to_the_middle_and_only_a_third_of_the_data_gets_more_room(changes, sizes, mean):
+    assert make_statistics(changes, sizes=sizes).average_changes()["running_mean"] == pytest.approx(mean)
+
+
+@pytest.mark.parametrize(("loss", "change"), [(2.5, 1), (2.51, 0), (nan, 0)])
+def test_a_sample_that_may_be_outvoted_keeps_statistics_that_raise_the_loss_by_over_a_quarter(loss, change):
+    statistics = make_statistics([1, 1, 1], may_be_outvoted=True)
+    statistics.validate_mean(lambda changes: loss if changes["running_mean"] else 2)
+    assert statistics.average_changes()["running_mean"] == change
+
+
+@pytest.mark.parametrize(
+    ("name", "claim", "change"), [("running_mean", 9, 1), ("running_mean", -9, -1), ("running_var", -0.99, -0.9)]
+)
+def test_f_senders_alone_at_most_double_a_statistic_and_leave_a_tenth_of_a_variance(name, claim, change):
+    statistics = make_statistics([claim] * 2, f=2, name=name)
+    statistics.validate_mean(lambda changes: -abs(changes[name]))
+    assert statistics.average_changes()[name] == pytest.approx(change)
+
+
+@pytest.mark.parametrize(
+    ("losses", "dtype"),
+    [
+        ([65, 67, 255], "bfloat16"),
+        ([65, 67, 63], ""),
+        ([65, 67, 69, 257], ""),
+        ([513, 515, 2047], "float16"),
+        ([513, 515, 517, 2049], ""),
+    ],
+)
+def test_three_losses_with_the_digits_of_half_precision_are_warned_of(losses, dtype):
+    check = LossCheck()
+    for loss in losses:
+        check.record_digits(loss / 64)
+    assert check.describe_rounding().partition("digits of ")[2].partition(",")[0] == dtype
+
+
+@pytest.mark.parametrize(
+    ("reversed_loss", "second", "is_warned"),
+    [(2000, 1001, False), (2000, 1001.1, True), (1050, 1000.5, False), (1050, 1000.6, True), (1000, 1000.009, False)],
+)
+def test_a_loss_jitters_beyond_a_thousandth_or_a_fiftieth_of_the_step(reversed_loss, second, is_warned):
+    check = LossCheck()
+    check._compare_repeated(1000, second, reversed_loss)
+    assert bool(check._jitter_warning) == is_warned

@@ -1,0 +1,265 @@
+"""Which replies `Robust` accepts, and how many of them must agree before it reads all in another way."""
+
+from math import inf, nan
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from flwr.app import Error, Message, MetricRecord, RecordDict
+from flwr.serverapp.strategy import FedAvg
+
+from byzflow.errors import FederationError, RowsError
+from byzflow.registry.spec import parse
+from byzflow_flower import ClientLoss, Robust
+from byzflow_flower.arrays.sent_model import SentModel
+from byzflow_flower.robust import handover
+from byzflow_flower.robust.claim_guard import ClaimGuard
+from byzflow_flower.robust.differences import ReplyReader
+from byzflow_flower.robust.handover import Handover, StepFailed
+from byzflow_flower.robust.metric_functions import call_with_fallbacks
+from byzflow_flower.robust.participants import Participants
+from byzflow_flower.robust.replies import Reply, ReplyValidator
+from byzflow_flower.robust.server_model import ServerModel
+from byzflow_flower.robust.update_loss import choose_array_f
+from tests.flower.federation import make_client, make_grid, make_grid_from_update, make_reply, run_strategy, to_record
+
+ARRAYS = {"a": np.array([4.0, 0]), "b": np.zeros(1), "running_var": np.ones(1)}
+WITHOUT_B = {name: ARRAYS[name] for name in ("a", "running_var")}
+
+
+class OwnStep(FedAvg):
+    def aggregate_train(self, server_round, replies):
+        return None, None
+
+
+def make_model(**more):
+    model = ServerModel(None)
+    model.record = to_record(ARRAYS | more)
+    model.sent = SentModel.from_record(model.record, None)
+    return model
+
+
+def make_message(node, arrays=ARRAYS, examples=1, **records):
+    content = RecordDict({"arrays": to_record(arrays), "metrics": MetricRecord({"examples": examples}), **records})
+    return SimpleNamespace(metadata=SimpleNamespace(src_node_id=node), content=content, has_error=lambda: False)
+
+
+def validate_messages(messages, spec="median", has_noise=False):
+    participants = Participants(None)
+    participants.asked["train"] = sorted({message.metadata.src_node_id for message in messages} - {99})
+    validator = ReplyValidator(make_model(), participants, has_noise)
+    return validator.validate_training(messages, "examples", parse(spec, f=2), 2)
+
+
+@pytest.mark.parametrize(
+    ("message", "reason", "is_malformed"),
+    [
+        (make_message(0), "answered already", False),
+        (make_message(99), "not asked", False),
+        (make_message(1, examples=0), "no examples", False),
+        *((make_message(1, examples=value), "finite number > 0", True) for value in (-1, inf, nan, [1])),
+        (make_message(1, ARRAYS | {"running_var": np.array([nan])}), "running_var", True),
+        (make_message(1, more=to_record(ARRAYS)), "2 ArrayRecords", True),
+        (make_message(1, WITHOUT_B), "lacks array 'b'", True),
+    ],
+)
+def test_a_rejected_reply_has_its_reason(message, reason, is_malformed):
+    (reply,), (rejection,) = validate_messages([make_message(0, examples=1e-9), message], has_noise=True)
+    assert reply.examples == 1e-9
+    assert reason in rejection.reason
+    assert rejection.malformed == is_malformed
+
+
+@pytest.mark.parametrize(
+    ("spec", "partial", "rejected"),
+    [("median", 2, 0), ("fltrust", 2, 2), ("fltrust", 3, 0), ("centered_clipping(tau=1)", 3, 3)],
+)
+def test_a_rule_that_needs_whole_models_rejects_other_parts(spec, partial, rejected):
+    messages = [make_message(node, WITHOUT_B if node < partial else ARRAYS) for node in range(7)]
+    replies, rejections = validate_messages(messages, spec)
+    assert (len(replies), [entry.node_id for entry in rejections]) == (7 - rejected, list(range(rejected)))
+
+
+def make_replies(*groups):
+    """Return `count` replies for each (count, arrays)."""
+    return [SimpleNamespace(arrays=arrays) for count, arrays in groups for _ in range(count)]
+
+
+SMALL = ARRAYS | {"a": np.array([1.0, 0])}
+
+
+@pytest.mark.parametrize(
+    ("small", "large", "f", "reading", "after_proof"),
+    [
+        (3, 2, 1, "doubt", "differences"),
+        (3, 3, 1, "weights", "differences"),
+        (2, 3, 1, "weights", "weights"),
+        (2, 0, 2, "weights", "differences"),
+        (0, 2, 2, "weights", "differences"),
+    ],
+)
+def test_only_a_majority_of_more_than_f_changes_how_replies_are_read(small, large, f, reading, after_proof):
+    reader = ReplyReader(None, OwnStep())
+    arguments = make_model().sent, make_replies((small, SMALL), (large, ARRAYS)), f
+    assert reader.read_replies(*arguments) == reading
+    reader._server_takes = "differences"
+    assert reader.read_replies(*arguments) == after_proof
+
+
+@pytest.mark.parametrize(
+    ("reply", "after", "takes"),
+    [
+        ([0, 1], [0, 1.003], "weights"),
+        ([0, 1], [0, 1.005], "doubt"),
+        ([0, 1], [2, 0.5], "weights"),
+        ([0, 1], [4, 0.5], "differences"),
+        ([0, 1], [4.01, 0.5], "doubt"),
+        ([1, 0.01], [4.5, 0.005], "doubt"),
+        ([0, 399], [0, 399], "weights"),
+        ([0, 400], [0, 400], "doubt"),
+    ],
+)
+def test_the_next_model_shows_whether_the_strategy_replaces_or_adds(reply, after, takes):
+    reader = ReplyReader(None, OwnStep())
+    sent = make_model().sent
+    reader.record_result(sent, {"a": np.array(reply) - ARRAYS["a"]}, "weights")
+    reader.read_replies(make_model(a=np.array(after, float)).sent, [], 1)
+    assert reader._server_takes == takes
+
+
+@pytest.mark.parametrize(("senders", "is_open"), [(4, False), (5, True)])
+def test_a_buffer_is_left_to_the_strategy_only_if_more_than_2f_send_it(senders, is_open):
+    model = make_model()
+    ReplyReader(None).mark_differences(model, "differences", make_replies((senders, ARRAYS)), 2, keeps_buffers=False)
+    assert bool(model.open_buffers) == is_open
+
+
+@pytest.mark.parametrize(("senders", "are_differences"), [(2, False), (3, True)])
+def test_negative_variances_of_more_than_f_are_differences(senders, are_differences):
+    reader = ReplyReader(None, fixes_buffers=True)
+    replies = make_replies((senders, {"running_var": -np.ones(1)}), (2, {"running_var": np.zeros(1)}))
+    reader.read_buffers(make_model().sent, replies, 2)
+    assert reader.has_buffer_differences == are_differences
+
+
+@pytest.mark.parametrize(("senders", "is_tied"), [(2, False), (3, True)])
+def test_an_array_is_tied_only_to_one_that_more_than_f_send_back(senders, is_tied):
+    model = make_model(copy=ARRAYS["a"])
+    model.match_returned_arrays(make_replies((senders, ARRAYS)), 2)
+    assert ("copy" in model.ties.leaders) == is_tied
+
+
+@pytest.mark.parametrize(("all_floats", "dtypes"), [(False, ["float32", "int64"]), (True, ["float32", "float64"])])
+def test_a_privacy_wrapper_gets_integers_as_floats(all_floats, dtypes):
+    model = make_model(b=np.zeros(1, np.float32), count=np.ones(1, np.int64))
+    model.sent = SentModel.from_record(to_record(ARRAYS | {"b": np.zeros(1, np.float32)}), None)
+    arrays = model.apply_update({"b": np.ones(1, np.float32)}, all_floats)
+    assert [arrays[name].dtype for name in ("b", "count")] == dtypes
+
+
+@pytest.mark.parametrize(("spec", "replies", "f"), [("median", 9, 2), ("vetted_mean", 8, 3), ("vetted_mean", 3, 2)])
+def test_with_validation_the_buffers_tolerate_any_minority(spec, replies, f):
+    assert choose_array_f(parse(spec, f=2), 2, replies) == f
+
+
+def hand_over(values, f=2):
+    messages = [make_message(node, config=MetricRecord({"value": value})) for node, value in enumerate(values)]
+    replies = [Reply(message, "metrics", message.content["metrics"], 1) for message in messages]
+    return Handover(replies, "examples", f, "agreed", None, ClaimGuard("capped"))
+
+
+@pytest.mark.parametrize(
+    ("values", "error", "expected"),
+    [
+        ([1] * 4, KeyError, StepFailed),
+        ([1] * 4, TypeError, TypeError),
+        ([1] * 5, KeyError, KeyError),
+        ([1, 2, 3, 4, nan], TypeError, StepFailed),
+    ],
+)
+def test_an_error_of_the_strategy_skips_the_step_only_if_protection_may_have_caused_it(values, error, expected):
+    def fail(server_round, replies):
+        raise error
+
+    with pytest.raises(expected):
+        hand_over(values).call_strategy(SimpleNamespace(aggregate_train=fail), "train", 1, is_own_step=False)
+
+
+@pytest.mark.parametrize(("failed", "is_honest"), [(2, False), (3, True)])
+def test_a_withheld_value_is_no_attack_if_more_than_3f_clients_reply(failed, is_honest):
+    assert hand_over([1, 2, 3, 4] + [nan] * failed).has_honest_disagreement == is_honest
+
+
+def test_the_numbers_of_a_large_array_are_no_claims(monkeypatch):
+    monkeypatch.setattr(handover, "MAX_CLAIMED_ARRAY_SIZE", 1)
+    assert list(handover._flatten_arrays(make_message(0).content).values()) == [None, [0], [1]]
+
+
+@pytest.mark.parametrize("protected", [[], ["other form"], [1]])
+def test_a_metric_function_that_fails_on_any_values_of_the_usual_form_ends_the_run(protected):
+    if protected == [1]:
+        with pytest.raises(ZeroDivisionError):
+            call_with_fallbacks(lambda values: 1 / 0, [1], protected, type)
+    else:
+        assert call_with_fallbacks(lambda values: 1 / 0, [1], protected, type) is None
+
+
+def make_inner_strategy(strategy):
+    inner = Robust(strategy, "median", f=2)._run.wrapped
+    inner._model = make_model()
+    return inner
+
+
+@pytest.mark.parametrize(("median", "is_named"), [(21.0, False), (21.1, True), (19.0, False), (18.9, True)])
+def test_a_median_is_named_if_it_is_over_five_percent_from_the_mean(median, is_named):
+    values = [(median, 1), (median, 1), (20 - (median - 20), 2)]
+    replies = [SimpleNamespace(metrics={"loss": value}, examples=examples) for value, examples in values]
+    assert make_inner_strategy(FedAvg()).describe_medians("evaluate", replies)[1] == is_named
+
+
+def test_too_few_replies_that_look_like_differences_skip_the_round():
+    inner = make_inner_strategy(OwnStep())
+    inner.check_missing_votes(make_replies((1, {"a": np.array([-4.0, 0])}), (1, {"a": np.array([inf, 0])})))
+    with pytest.raises(RowsError, match="too few replies for"):
+        inner.check_missing_votes(make_replies((1, {"a": np.array([-3.9, 0])})))
+    inner._model.differences = frozenset("a")
+    with pytest.raises(RowsError, match="differences="):
+        inner.check_missing_votes([])
+
+
+def test_f_failing_clients_cannot_end_a_run_whose_model_stays():
+    def run(failing):
+        def answer(message, arrays, metrics):
+            return Message(Error(1, "broken"), reply_to=message)
+
+        idle = make_client(lambda message, arrays, metrics: make_reply(message, message.content["arrays"], metrics))
+        clients = {place: make_client(answer) if place < failing else idle for place in range(4)}
+        return run_strategy(Robust(FedAvg(fraction_evaluate=0.0), "median", f=1), make_grid(4, clients), rounds=2)
+
+    run(1)
+    with pytest.raises(FederationError, match="2 clients failed"):
+        run(2)
+
+
+def test_validation_refuses_replies_that_are_differences():
+    strategy = Robust(OwnStep(fraction_evaluate=0.0), server_loss=lambda model: 1.0)
+    strategy._run.aggregator.reader._server_takes = "differences"
+    grid = make_grid_from_update(lambda sent, place: {"a": np.zeros(2)}, n=3)
+    with pytest.raises(FederationError, match="look like gradients or differences"):
+        run_strategy(strategy, grid, 1, to_record({"a": np.ones(2)}))
+
+
+@pytest.mark.parametrize("fault", ["nan", "excluded later"])
+def test_a_validator_that_fails_leaves_the_others_to_validate(fault):
+    def evaluate(message, metrics):
+        loss = nan if message.metadata.dst_node_id == 100 else 2.0
+        return Message(RecordDict({"metrics": MetricRecord({"eval_loss": loss})}), reply_to=message)
+
+    grid = make_grid(3, dict.fromkeys(range(3), make_client(evaluate=evaluate)))
+    validators = Robust(FedAvg(), server_loss=ClientLoss([100, 101]))._run.aggregator.validators
+    model = to_record(ARRAYS)
+    validators.begin_round(FedAvg(), 2, model, grid, [100] if fault == "excluded later" else [])
+    assert validators.repeat_until_consistent(lambda loss: loss(model), validators) == 2
+    assert "no loss from node 100," in validators.problem
+    assert (100 in validators.absent) == (fault == "excluded later")
+    validators.wait_for_nodes(make_grid(1), is_resumed=True)
