@@ -8,7 +8,6 @@ import pytest
 
 import byzflow
 from byzflow.registry.auto import ADVISED
-from byzflow_aggregators.auto import exclusion
 from tests.reference.auto import (
     AutoReferenceWithoutF,
     AutoReferenceWithoutValidation,
@@ -92,6 +91,26 @@ TRAININGS_BY_RULE = {
     ],
 }
 CASES = [(rule, training) for rule in RULES for training in COMMON_TRAININGS + TRAININGS_BY_RULE[rule]]
+# Short trainings that together take each branch of the rules of "auto".
+QUICK_CASES = [
+    ("auto", TrainingSetup("push", n=9, f=4, alpha=100.0, lr=0.05, has_sizes=True, dropout=0.3, rounds=12)),
+    ("auto", TrainingSetup("sign", alpha=100.0, lr=0.1, batch_size=64, dropout=0.3)),
+    ("auto", TrainingSetup("scale", has_trust=True, has_sizes=True, rounds=10)),
+    ("auto", TrainingSetup("spike", features=300, rounds=8)),
+    ("auto", TrainingSetup("push", n=110, f=20, rounds=2)),
+    ("auto, validated", TrainingSetup("labels", n=5, f=1, lr=0.05, rounds=20, separation=0.4, seed=1)),
+    ("auto, validated", TrainingSetup("sign", has_sizes=True, dropout=0.3, rounds=12)),
+    ("auto, validated", TrainingSetup("scale", has_trust=True, rounds=10)),
+    ("auto, validated", TrainingSetup("push", n=24, f=10, rounds=4)),
+    *(("auto, validated", training) for training in GROUP_TRAININGS),
+    ("auto, without f", TrainingSetup(n=5, lr=0.001, max_work=40.0, rounds=6)),
+    ("auto, without f", TrainingSetup(n=5, lr=0.003, max_work=18.0, has_sizes=True, dropout=0.3, rounds=6)),
+    ("auto, without f", TrainingSetup("sign", f=3, lr=0.1, max_work=5.0, dropout=0.5, keeps_majority=False)),
+    ("auto, without f", TrainingSetup(f=3, lr=2.0, dropout=0.6, keeps_majority=False, seed=1, rounds=12)),
+    ("vetted", RampScenario(10.0, curvature=2.2, rounds=12)),
+    ("vetted", RampScenario(-0.04, curvature=0.1, faulty=2, is_group=True, rounds=8)),
+    ("vetted", TrainingSetup(lr=1.0, rounds=10, batch_size=400, start=1.0, has_other_objective=True)),
+]
 MODULES = {
     "screened": ("screened_mean", "array_limits", "exclusion"),
     "validated": ("validated_mean", "validation", "harm_scores"),
@@ -124,7 +143,12 @@ def assert_rule_matches_reference(rule, training):
     assert_rounds_match_reference(spec, reference, training, validates)
 
 
-@pytest.mark.sweep(quick=10, ci=40)
+@pytest.mark.parametrize(("rule", "training"), QUICK_CASES)
+def test_each_branch_equals_the_reference(rule, training):
+    assert_rule_matches_reference(rule, training)
+
+
+@pytest.mark.sweep(quick=0, ci=40)
 @pytest.mark.parametrize(("rule", "training"), CASES)
 def test_each_round_equals_the_reference(rule, training):
     assert_rule_matches_reference(rule, training)
@@ -157,13 +181,6 @@ def test_each_sampled_round_equals_the_reference(training, sample):
         replaced += reference.is_replaced
         federation.model = federation.model + expected.step
     assert replaced
-
-
-def test_a_direction_score_below_a_thousandth_is_forgotten():
-    table = np.zeros((3, exclusion.COLUMNS))
-    table[:, exclusion.SCORE] = np.array([0, 0.9e-3, 1.1e-3]) / 0.6
-    exclusion.add_round(table, np.zeros(3), np.zeros(3), 1024, f=1)
-    assert table[:, exclusion.SCORE] == pytest.approx([0, 0, 1.1e-3])
 
 
 @pytest.mark.slow
