@@ -1,7 +1,7 @@
 """A search by hill climbing for rows on which an aggregator does badly: a lower bound on its kappa."""
 
 from dataclasses import dataclass
-from itertools import combinations, islice
+from itertools import combinations
 from math import comb
 
 import torch
@@ -59,7 +59,7 @@ def kappa_search(
     operator.check(n)
     if comb(n, f) > MAX_HONEST_SETS:
         raise SpecError(f"kappa_search tries every set of n - f rows: at most {MAX_HONEST_SETS:,}, got {comb(n, f):,}")
-    honest = torch.tensor(list(islice(combinations(range(n), n - f), MAX_HONEST_SETS)))
+    honest = torch.tensor(list(combinations(range(n), n - f)))
     generator = torch.Generator().manual_seed(seed)
     best = KappaSearchResult(-1.0, torch.zeros(n, d), (), 0)
     for restart in range(restarts):

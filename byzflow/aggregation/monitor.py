@@ -145,7 +145,7 @@ def _is_sparse(sample: NDArray[Any]) -> bool:
     is_changed = sample != 0
     counts = np.count_nonzero(is_changed, axis=1)
     usual_count = np.median(counts)
-    if sample.shape[1] < MIN_COORDINATES or not 0 < usual_count < MAX_DENSITY * sample.shape[1]:
+    if sample.shape[1] < MIN_COORDINATES or usual_count >= MAX_DENSITY * sample.shape[1]:
         return False
     return bool(usual_count < MAX_SHARED_DENSITY * is_changed[counts <= usual_count].any(0).sum())
 

@@ -73,7 +73,7 @@ def check_max_validated(operator: Operator, max_validated: Any) -> None:
     """Raise SpecError for a number that is out of range, or that the aggregator would ignore."""
     if max_validated is None:
         return
-    if not isinstance(max_validated, Integral) or isinstance(max_validated, bool) or max_validated < MIN_VALIDATED:
+    if not isinstance(max_validated, Integral) or max_validated < MIN_VALIDATED:
         raise SpecError(f"max_validated must be an integer >= {MIN_VALIDATED}, got {max_validated!r:.80}")
     if MAX_VALIDATED not in operator.accepts:
         raise SpecError(f"{operator} ignores max_validated: remove it, or use 'auto' with server_loss")

@@ -62,7 +62,7 @@ def theory(aggregator: str | Operator, n: int, f: int, d: int | None = None) -> 
     >>> byzflow.theory("krum(neighbors=n-f-1)", n=20, f=4).kappa_upper
     8.0
     """
-    if n < 1 or not 0 <= f < n:
+    if not 0 <= f < n:
         raise SpecError(f"theory needs n >= 1 and 0 <= f < n, got n={n}, f={f}")
     operator = parse(aggregator, f=f, kind="aggregator")
     if isinstance(operator, Attack):

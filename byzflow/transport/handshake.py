@@ -119,6 +119,5 @@ def _compute_clock_skew(peer_time: float, own_time: float) -> float:
 
 
 def _is_compatible_version(version: str) -> bool:
-    """Compatible is the same 0.x, or from 1.0 on the same major version."""
-    own, other = PROTOCOL.split("."), version.split(".")
-    return own[:2] == other[:2] if own[0] == "0" else own[0] == other[0]
+    """Only the last number may differ."""
+    return version.split(".")[:2] == PROTOCOL.split(".")[:2]
