@@ -91,7 +91,7 @@ TRAININGS_BY_RULE = {
     ],
 }
 CASES = [(rule, training) for rule in RULES for training in COMMON_TRAININGS + TRAININGS_BY_RULE[rule]]
-# Short trainings that together take each branch of the rules of "auto".
+# Short trainings that together take the branches of the rules.
 QUICK_CASES = [
     ("auto", TrainingSetup("push", n=9, f=4, alpha=100.0, lr=0.05, has_sizes=True, dropout=0.3, rounds=12)),
     ("auto", TrainingSetup("sign", alpha=100.0, lr=0.1, batch_size=64, dropout=0.3)),
@@ -107,6 +107,8 @@ QUICK_CASES = [
     ("auto, without f", TrainingSetup(n=5, lr=0.003, max_work=18.0, has_sizes=True, dropout=0.3, rounds=6)),
     ("auto, without f", TrainingSetup("sign", f=3, lr=0.1, max_work=5.0, dropout=0.5, keeps_majority=False)),
     ("auto, without f", TrainingSetup(f=3, lr=2.0, dropout=0.6, keeps_majority=False, seed=1, rounds=12)),
+    ("validated", RampScenario(1.0, curvature=2.0, noise=0.1, faulty=9, n=24, f=11, rounds=2)),
+    ("validated", RampScenario(1.0, faulty=2, rounds=4)),
     ("vetted", RampScenario(10.0, curvature=2.2, rounds=12)),
     ("vetted", RampScenario(-0.04, curvature=0.1, faulty=2, is_group=True, rounds=8)),
     ("vetted", TrainingSetup(lr=1.0, rounds=10, batch_size=400, start=1.0, has_other_objective=True)),
