@@ -39,7 +39,7 @@ def _serialize_for_hash(value: Any) -> Iterator[bytes]:
     if type(value) is torch.Tensor and value.layout == torch.strided and not (value.requires_grad or value.is_meta):
         dense = value.cpu().resolve_conj().resolve_neg().contiguous()
         yield f"{dense.dtype} {tuple(dense.shape)} {value.device}".encode()
-        yield dense.flatten().view(torch.uint8).numpy().tobytes()
+        yield dense.as_strided([dense.numel()], [1]).view(torch.uint8).numpy().tobytes()
     elif type(value) is np.ndarray and not value.dtype.hasobject:
         yield f"{value.dtype.descr} {value.shape}".encode()
         yield value.tobytes()

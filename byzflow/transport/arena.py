@@ -21,6 +21,9 @@ from byzflow.transport.buffers import Bytes
 ALIGNMENT_BYTES = 64  # vector loads do not cross cache lines
 MIN_SLOT_BYTES = 1 << 16
 MAX_FREE_BYTES = 1 << 28
+# A value that stays in its slot holds a memory mapping, and Linux allows a process 65,530. Other values are copied.
+MIN_LEASED_BYTES = 1 << 18
+MAX_LEASED_SLOTS = 256
 
 
 @dataclass
@@ -114,6 +117,7 @@ class Mirror:
         """`on_unused(number)` is called, on any thread, once nothing here refers to the slot's memory."""
         self._memory: dict[int, Bytes] = {}
         self._on_unused = on_unused
+        self._leased: set[int] = set()
 
     def map_slot(self, number: int, fd: int) -> None:
         """Map a new slot and close its descriptor."""
@@ -123,10 +127,24 @@ class Mirror:
             os.close(fd)
 
     def get_views(self, number: int, spans: Sequence[tuple[int, int]]) -> list[memoryview]:
-        """Return the buffers at these (offset, size) spans, without a copy. The slot is free after the last one."""
-        lease = np.frombuffer(self._memory[number].data, np.uint8)  # views of a slice would not keep it alive
-        finalize(lease, self._on_unused, number).atexit = False
+        """Return the buffers at these (offset, size) spans. The slot is free after the last one, or after a copy."""
+        memory = self._memory[number]
+        if sum(size for _, size in spans) < MIN_LEASED_BYTES or len(self._leased) >= MAX_LEASED_SLOTS:
+            copies = [memory[offset : offset + size].copy().data for offset, size in spans]
+            self._on_unused(number)
+            return copies
+        lease = np.frombuffer(memory.data, np.uint8)  # views of a slice would not keep it alive
+        self._leased.add(number)
+        finalize(lease, self._end_lease, number).atexit = False
         return [lease[offset : offset + size].data for offset, size in spans]
+
+    def copy_start(self, number: int, size: int) -> bytes:
+        """Return the first bytes of a slot."""
+        return self._memory[number][:size].tobytes()
+
+    def _end_lease(self, number: int) -> None:
+        self._leased.discard(number)
+        self._on_unused(number)
 
     def forget_slot(self, number: int) -> None:
         self._memory.pop(number, None)

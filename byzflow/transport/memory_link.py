@@ -10,16 +10,16 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from byzflow.errors import ArgumentError, LinkClosed
-from byzflow.transport.arena import Arena, Mirror
+from byzflow.errors import LinkClosed
+from byzflow.transport.arena import Arena, Mirror, compute_aligned_offsets
 from byzflow.transport.link import Frame, Link
 from byzflow.transport.objects import pickle_frame, unpickle_frame
 from byzflow.transport.stream_link import StreamLink
 
 MAX_MESSAGE_BYTES = 1 << 15  # a longer message goes through shared memory
-SMALL, SHARED, DONE, FORGET = range(4)
+SMALL, SHARED, LONG, DONE, FORGET = range(5)
 HEADER = struct.Struct("=BqI")  # kind, slot, number of buffers
-SPAN = struct.Struct("=QQ")
+SIZE = struct.Struct("=Q")
 
 
 async def open_process_link(control: socket.socket, peer: str) -> Link:
@@ -48,21 +48,20 @@ class ProcessLink(Link):
         self._closed = False
 
     async def send(self, frame: Frame) -> None:
-        """Send a frame. Raises TypeError for a value that cannot be pickled, or that has too many arrays."""
+        """Send a frame. Raises TypeError for a value that cannot be pickled."""
         head, buffers = pickle_frame(frame)
         async with self._sending:
             await self._flush_notices()
-            if len(head) + HEADER.size + SPAN.size * len(buffers) > MAX_MESSAGE_BYTES:
-                buffers, head = [memoryview(head), *buffers], b""
-            elif not buffers:
+            if not buffers and len(head) <= MAX_MESSAGE_BYTES:
                 await self._write_message(HEADER.pack(SMALL, 0, 0) + head)
                 return
-            slot, offsets = self._arena.copy_to_slot(buffers)
-            spans = b"".join(SPAN.pack(offset, buffer.nbytes) for offset, buffer in zip(offsets, buffers, strict=True))
-            if len(spans) > MAX_MESSAGE_BYTES:  # even the list of offsets is too long for one message
-                self._free_slot(slot.number)
-                raise ArgumentError(f"{len(buffers)} arrays in one value; limit: {MAX_MESSAGE_BYTES // SPAN.size}")
-            message = HEADER.pack(SHARED, slot.number, len(buffers)) + spans + head
+            kind, count = SHARED, len(buffers)
+            description = b"".join(SIZE.pack(buffer.nbytes) for buffer in buffers) + head
+            if len(description) > MAX_MESSAGE_BYTES:  # it goes first into the slot, and the message has its size
+                buffers = [memoryview(description), *buffers]
+                kind, description = LONG, SIZE.pack(len(description))
+            slot, _ = self._arena.copy_to_slot(buffers)
+            message = HEADER.pack(kind, slot.number, count) + description
             try:
                 await self._write_message(message, () if slot.fd is None else (slot.fd,))
             except BaseException:  # cancelled: the receiver does not know of the slot
@@ -73,7 +72,7 @@ class ProcessLink(Link):
         self._try_flush_notices()
 
     async def recv(self) -> Frame:
-        """Return the next frame. Its tensors and arrays are in shared memory, which is reused once they are gone."""
+        """Return the next frame. Its large arrays are in shared memory, which is reused once they are gone."""
         while True:
             message, fds = await self._read_message()
             kind, slot, count = HEADER.unpack_from(message)
@@ -86,14 +85,22 @@ class ProcessLink(Link):
                 continue
             for fd in fds:
                 self._mirror.map_slot(slot, fd)
-            spans = [SPAN.unpack_from(message, HEADER.size + SPAN.size * k) for k in range(count)]
-            views = self._mirror.get_views(slot, spans) if count else []
-            head = memoryview(message)[HEADER.size + SPAN.size * count :]
-            if count and not head.nbytes:
-                head, *views = views
             self.frames_in += 1
-            self.bytes_in += sum(size for _, size in spans)
-            return unpickle_frame(head, views)
+            return self._read_frame(kind, slot, count, message[HEADER.size :])
+
+    def _read_frame(self, kind: int, slot: int, count: int, description: bytes) -> Frame:
+        """`description` has the sizes of `count` buffers, and then the pickle."""
+        if kind == SMALL:
+            return unpickle_frame(description, ())
+        sizes: list[int] = []
+        if kind == LONG:
+            sizes += SIZE.unpack(description)
+            description = self._mirror.copy_start(slot, sizes[0])
+        sizes += struct.unpack_from(f"={count}Q", description)
+        spans = list(zip(compute_aligned_offsets(sizes)[0], sizes, strict=True))
+        self.bytes_in += sum(sizes)
+        views = self._mirror.get_views(slot, spans[len(spans) - count :])
+        return unpickle_frame(memoryview(description)[SIZE.size * count :], views)
 
     async def close(self) -> None:
         """Close the socket. Memory that the other end still uses stays until it drops it."""
@@ -170,13 +177,13 @@ class ProcessLink(Link):
         """Wait until the socket can be read or written, or until this end is closed."""
         future = self._loop.create_future()
         self._waiting.add(future)
-        add_watcher(self._socket, _wake_waiter, future)
+        add_watcher(self._socket.fileno(), _wake_waiter, future)  # for a socket, asyncio would format an error
         try:
             await future
         finally:
             self._waiting.discard(future)
             if not self._closed:
-                remove_watcher(self._socket)
+                remove_watcher(self._socket.fileno())
 
 
 def _wake_waiter(future: asyncio.Future[None]) -> None:

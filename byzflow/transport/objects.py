@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import copy
 import io
 import pickle
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib import import_module
-from types import ModuleType
+from traceback import walk_tb
+from types import FunctionType, ModuleType, TracebackType
 from typing import Any
 
 import cloudpickle
 import torch
 
 from byzflow.common.devices import list_gpus
-from byzflow.errors import ArgumentError, format_error
+from byzflow.errors import ArgumentError, RemoteError, error_from_wire, error_to_wire, format_error
 from byzflow.transport.link import Frame, Unreadable
 
 MIN_OUT_OF_BAND_BYTES = 1 << 14  # smaller buffers stay in the pickle: a shared slot costs two more messages
@@ -54,18 +57,73 @@ class _CodePickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 class _Pickler(_CodePickler):
-    """A pickler that also sends tensors as buffers."""
+    """A pickler that also sends tensors as buffers, and errors with their traceback and cause."""
 
     def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, BaseException):
+            return _reduce_error(value)
         is_dense = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout == torch.strided
-        if is_dense and not value.is_meta and not value.is_quantized and not value.is_complex():
+        if is_dense and not value.is_meta and not value.is_quantized and not value.is_complex() and not value.is_nested:
             if value.device.type != "cpu":
                 is_parameter = type(value) is torch.nn.Parameter
                 return _on_device, (value.detach().cpu(), value.device, value.requires_grad, is_parameter)
-            flat = value.detach().contiguous().reshape(-1).view(torch.uint8).numpy()
+            dense = value.detach().resolve_neg().contiguous()  # with at most one value, it may still have any stride
+            flat = dense.as_strided([dense.numel()], [1]).view(torch.uint8).numpy()
             rebuild: tuple[Any, ...] = (pickle.PickleBuffer(flat), value.dtype, tuple(value.shape), value.requires_grad)
             return _parameter if type(value) is torch.nn.Parameter else _tensor, rebuild
         return super().reducer_override(value)
+
+
+def _reduce_error(error: BaseException) -> tuple[Any, ...]:
+    """Pickle an error as its class wants, or else without its constructor and the attributes that cannot be sent."""
+    summary = error_to_wire(error)
+    twin = None
+    with suppress(Exception):
+        if isinstance(error, BaseExceptionGroup) or _try_pickle(error):
+            twin = copy.copy(error)
+    if twin is not None and error_to_wire(twin) == summary:  # a constructor may reword its message again
+        function, arguments, state = (*error.__reduce_ex__(5), None)[:3]
+    else:
+        attributes = {name: value for name, value in vars(error).items() if _try_pickle(value)}
+        args = error.args if _try_pickle(error.args) else summary[1:]
+        function, arguments, state = _rebuild_error, (type(error), args, attributes, twin is None), None
+    frames = [(frame.f_code.co_filename, frame.f_code.co_name, line) for frame, line in walk_tb(error.__traceback__)]
+    link = "__cause__" if error.__suppress_context__ else "__context__"
+    earlier = getattr(error, link)
+    chain = None if earlier is None else (link, _try_pickle(earlier, pickle_whole), error_to_wire(earlier))
+    return function, arguments, (state, frames, chain), None, None, _restore_error
+
+
+def _try_pickle(value: Any, dump: Any = cloudpickle.dumps) -> bytes:
+    with suppress(Exception):
+        return bytes(dump(value))
+    return b""
+
+
+def _rebuild_error(cls: Any, args: Sequence[Any], attributes: dict[str, Any], is_remote: bool) -> Any:
+    builtin = next(base for base in cls.__mro__ if base.__module__ == "builtins")
+    if is_remote and isinstance(error_from_wire([cls.__name__, ""]), RemoteError):  # programs may catch it as that
+        cls = type(cls.__name__, (cls, RemoteError), {"__module__": cls.__module__})
+    error = builtin.__new__(cls, *args)
+    builtin.__init__(error, *args)
+    vars(error).update(attributes)
+    return error
+
+
+def _restore_error(error: BaseException, parts: tuple[Any, ...]) -> None:
+    state, frames, chain = parts
+    if state:
+        error.__setstate__(state)
+    if chain is not None:
+        link, pickled, summary = chain
+        try:
+            object.__setattr__(error, link, pickle.loads(pickled))
+        except Exception:  # only the worker has its class
+            object.__setattr__(error, link, error_from_wire(summary))
+    template = (lambda: (yield)).__code__  # a generator has a frame without running
+    for file, function, line in reversed(frames):
+        code = template.replace(co_filename=file, co_name=function, co_firstlineno=line or 0)
+        error.with_traceback(TracebackType(error.__traceback__, FunctionType(code, {})().gi_frame, 0, line or 0))
 
 
 def pickle_code(value: Any) -> bytes:

@@ -189,7 +189,8 @@ def _to_msgpack(value: Any, arrays: list[_Array], bodies: list[memoryview], dept
     if isinstance(value, torch.Tensor):
         if value.dtype not in DTYPE_NAMES or value.layout != torch.strided:
             raise TypeError(f"a tensor of {value.dtype}, {value.layout}")
-        flat = value.detach().cpu().contiguous().as_strided([value.numel()], [1])  # an empty one may have any stride
+        dense = value.detach().cpu().resolve_conj().resolve_neg().contiguous()
+        flat = dense.as_strided([value.numel()], [1])  # an empty one may have any stride
         arrays.append(_Array(DTYPE_NAMES[value.dtype], list(value.shape), True, value.requires_grad))
         bodies.append(flat.view(torch.uint8).numpy().data)
     elif isinstance(value, np.ndarray):

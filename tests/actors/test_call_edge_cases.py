@@ -104,10 +104,8 @@ def test_unpicklable_errors_keep_their_message() -> None:
             assert isinstance(plain_error, ValueError)
             assert isinstance(remote_error, RemoteError)
             assert isinstance(inner, ExceptionGroup)
-            assert (str(remote_error), str(inner.exceptions[0])) == (
-                "UnpicklableError: 1 and 2",
-                "UnpicklableError: 3 and 4",
-            )
+            assert isinstance(remote_error, UnpicklableError)
+            assert (str(remote_error), str(inner.exceptions[0])) == ("1 and 2", "3 and 4")
 
     run_with_timeout(300, main)
 
