@@ -40,7 +40,7 @@ async def await_with_plain_errors(awaitable: Awaitable[Any]) -> Any:
 
 CANCEL_WAIT_S = 10.0  # a cancelled caller waits so long for a local worker, which then computes on without it
 STILL_RUNNING = "the worker still runs the call"
-"""The argument of a CancelledError after `CANCEL_WAIT_S`."""
+"""The first argument of a CancelledError whose caller waits no longer. The second is a future for the call's end."""
 SILENT_WAIT_S = 1.0  # a longer wait for a cancelled call is logged
 THREAD_STILL_RUNS = "a cancelled call still runs in a thread, which cannot be stopped: Python exits when it returns"
 _quiet_until: WeakKeyDictionary[asyncio.AbstractEventLoop, float] = WeakKeyDictionary()
@@ -87,7 +87,12 @@ async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
         async with asyncio.TaskGroup() as group:
             yield group
     except BaseExceptionGroup as failures:
-        raise failures.exceptions[0] from None
+        error = failures.exceptions[0]
+        context = error.__context__
+        try:
+            raise error
+        finally:
+            error.__context__ = context  # raising has replaced it by the group
 
 
 def is_current_task_cancelled() -> bool:

@@ -1,5 +1,6 @@
 """The start and the exit of a child process, whether it is a fork or a new interpreter."""
 
+import io
 import os
 import socket
 import sys
@@ -37,6 +38,8 @@ def run_and_exit(work: Callable[[], object]) -> NoReturn:
     """Call a function, and end this process with its exit code, though functions may still run in threads."""
     code = 1
     try:
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            sys.stdout.reconfigure(line_buffering=True)  # a kill would lose the buffer
         work()
         code = 0
     except SystemExit as error:

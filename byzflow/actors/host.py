@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -11,7 +12,7 @@ from contextvars import ContextVar, copy_context
 from functools import cached_property, partial
 from itertools import count
 from types import MethodType
-from typing import Any
+from typing import Any, TypeVar
 
 from byzflow.actors.calls import await_shielded, await_with_plain_errors, call_with_plain_errors, wait_ignoring_errors
 from byzflow.actors.mailbox import Mailbox, Message
@@ -19,6 +20,7 @@ from byzflow.errors import ActorError, suggest_names
 
 MAX_QUEUED_BYTES = 1 << 31  # waiting messages of one sender: a remote worker could otherwise fill the memory here
 
+Result = TypeVar("Result")
 Route = Callable[[str, Message], Awaitable[None]]
 """Carries a message to the worker of that name."""
 
@@ -46,7 +48,10 @@ class Host:
         self._mailbox = Mailbox(mailbox_limit, MAX_QUEUED_BYTES, each=True)  # one type of message for each channel
         self._thread_lock = asyncio.Lock()
         self._executor = ThreadPoolExecutor(1, thread_name_prefix=f"byzflow-{name}")
+        self._was_interrupted = False
         self._closed = False
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._loop_thread = 0
 
     async def call(
         self, fn: Callable[..., Any], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
@@ -61,6 +66,7 @@ class Host:
     ) -> AsyncIterator[Any]:
         """Yield `fn(*args, **kwargs)`. No other plain function begins within the block and changes the result."""
         _CURRENT_HOST.set(self)
+        self._loop, self._loop_thread = asyncio.get_running_loop(), threading.get_ident()
         bound = partial(fn, *args, **(kwargs or {}))
         if inspect.iscoroutinefunction(fn):
             yield await await_with_plain_errors(bound())
@@ -72,6 +78,14 @@ class Host:
                 await stack.aclose()  # others continue while it waits
                 result = await await_with_plain_errors(result)
             yield result
+
+    async def _run_on_own_loop(self, work: Callable[[], Awaitable[Result]]) -> Result:
+        """Await work on the worker's event loop, also if a plain function has started another one."""
+        if self._loop is None or self._loop is asyncio.get_running_loop() or not self._loop.is_running():
+            return await work()
+        if threading.get_ident() == self._loop_thread:
+            raise ActorError(f"run_blocking in a coroutine pauses worker {self.name!r} and its channels: use await")
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._run_on_own_loop(work), self._loop))
 
     async def _run_in_thread(self, fn: Callable[[], Any]) -> Any:
         work = fn if self._around is None else partial(self._around, fn)
@@ -133,7 +147,7 @@ class Host:
 
     async def receive(self, channel: str, timeout: float | None = None) -> Message:
         """Return the next message on a channel. Raises MessageTimeout."""
-        return await self._mailbox.take(channel, timeout)
+        return await self._run_on_own_loop(partial(self._mailbox.take, channel, timeout))
 
     def put_back(self, message: Message) -> None:
         """Undo `receive`, for a caller that was cancelled while the message was on its way."""
@@ -143,13 +157,19 @@ class Host:
         """Send a message to another worker of the pool, with this worker as the sender."""
         if self._route is None:
             raise ActorError(f"worker {self.name!r} belongs to no pool, so it cannot send to {to!r}")
-        await self._route(to, Message(channel, payload, self.name))
+        await self._run_on_own_loop(partial(self._route, to, Message(channel, payload, self.name)))
 
     def close(self) -> None:
         """Remove all objects, and end the thread after its current call."""
         self._closed = True
+        self._was_interrupted = self._thread_lock.locked()
         self._actors.clear()
         self._executor.shutdown(wait=False, cancel_futures=True)
+
+
+def was_interrupted(host: Host) -> bool:
+    """Return whether a worker was closed during a plain function."""
+    return host._was_interrupted
 
 
 def _list_public_methods(actor: Any) -> list[str]:

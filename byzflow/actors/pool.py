@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any, Self
 
@@ -15,7 +15,16 @@ from byzflow.actors.host import Route
 from byzflow.actors.mailbox import Message
 from byzflow.actors.schemes import resolve
 from byzflow.actors.subtask import SubTask, run_subtasks
-from byzflow.errors import ActorError, WorkerDied, WorkerGone
+from byzflow.actors.waiting import WaitingCalls
+from byzflow.errors import ActorError, WorkerDied, WorkerGone, format_error
+
+
+class _Default(int):
+    """A default that differs from the same number as an argument."""
+
+
+RESTARTS_IN_A_ROW = _Default(3)
+MIN_PAUSE_S, MAX_PAUSE_S = 0.25, 8.0  # before unreachable workers are tried again
 
 
 @dataclass(frozen=True)
@@ -48,7 +57,7 @@ class ActorPoolConfig:
             )
 
 
-@dataclass
+@dataclass(eq=False)
 class Worker:
     """A named slot of the pool. Its backend is replaced when it dies."""
 
@@ -57,15 +66,16 @@ class Worker:
     capabilities: frozenset[str] = frozenset()
     backend: Backend | None = None
     restarts: int = 0
-    died: bool = False  # set by users of `together`
+    died: bool = False  # set by a timeout, and by users of `together`
+    restarts_at_answer: int = 0  # when it last answered a call
+    start_error: str = ""  # why the last start failed; a later call tries again
 
     def matches_affinity(self, subtask: SubTask) -> bool:
         """Return whether the subtask's affinity is this worker's name or one of its capabilities."""
-        return subtask.affinity in (None, self.name) or subtask.affinity in self.capabilities
+        return self.offers(subtask.affinity)
 
-    def can_run(self, subtask: SubTask) -> bool:
-        """Return whether the worker may run the subtask. Only with `require` must it match the affinity."""
-        return not subtask.require or self.matches_affinity(subtask)
+    def offers(self, affinity: str | None) -> bool:
+        return affinity in (None, self.name) or affinity in self.capabilities
 
     async def start(self, route: Route) -> None:
         """Start the backend. Raises ActorError."""
@@ -86,25 +96,24 @@ class Worker:
             raise WorkerGone(f"worker {self.name!r} is not running")
         if subtask.timeout is None:
             return await backend.call(subtask.fn, subtask.args, subtask.kwargs)
-        timed_out = False
 
         async def close_after_timeout() -> None:
-            nonlocal timed_out
             await asyncio.sleep(subtask.timeout or 0.0)
-            timed_out = True
+            self.died = True
             await backend.close()
 
         watchdog = asyncio.create_task(close_after_timeout())
         try:
             return await backend.call(subtask.fn, subtask.args, subtask.kwargs)
         except WorkerDied:
-            if timed_out:
+            if self.died:
                 raise WorkerDied(f"no answer within {subtask.timeout:g} s") from None
             raise
         finally:
-            if not timed_out:
+            if self.died:
+                await asyncio.wait([watchdog])
+            else:
                 watchdog.cancel()
-            await asyncio.wait([watchdog])
 
 
 def create_workers(configs: Sequence[ActorPoolConfig]) -> Iterator[Worker]:
@@ -124,7 +133,7 @@ class _WorkerQueue:
     def __init__(self, workers: Collection[Worker]) -> None:
         self._workers = workers
         self._idle: list[Worker] = []
-        self._waiting: list[tuple[SubTask, asyncio.Future[Worker]]] = []
+        self._waiting = WaitingCalls()
         self.closed = False
 
     def open(self) -> None:
@@ -134,59 +143,53 @@ class _WorkerQueue:
     def close(self) -> None:
         """Give out no more workers. Waiting calls raise WorkerDied."""
         self.closed = True
-        for _, future in self._waiting:
+        for future in self._waiting.calls:
             if not future.done():
                 future.set_exception(WorkerDied("the pool was shut down"))
 
     async def acquire(self, subtask: SubTask) -> Worker:
         """Wait for a worker that may run this subtask, and return it. Raises WorkerDied if there will be none."""
-        if not self._has_worker_for(subtask):
-            raise _make_no_worker_error(subtask)
-        for worker in sorted(self._idle, key=lambda idle: not idle.matches_affinity(subtask)):  # longest idle first
-            if worker.backend is not None and worker.can_run(subtask):
-                self._idle.remove(worker)
-                return worker
-        future: asyncio.Future[Worker] = asyncio.get_running_loop().create_future()
-        entry = (subtask, future)
-        self._waiting.append(entry)
-        try:
-            worker = await future
-        except asyncio.CancelledError:
-            if future.done() and not future.cancelled() and future.exception() is None:
-                self.release(future.result())  # the worker was given just before the cancellation
-            raise
-        finally:
-            if entry in self._waiting:
-                self._waiting.remove(entry)
-        if self.closed:  # after the worker was given
-            self.release(worker)
-            raise _make_no_worker_error(subtask)
-        return worker
+        affinity = subtask.affinity if subtask.require else None
+        fitting = [worker for worker in self._idle if worker.backend is not None and worker.offers(affinity)]
+        if fitting and not self.closed:
+            worker = next((idle for idle in fitting if idle.matches_affinity(subtask)), fitting[0])  # longest idle
+            self._idle.remove(worker)
+            return worker
+        if self._has_worker_for(affinity):
+            granted: Worker | None = await self._waiting.wait(subtask.fn, affinity, self.release)
+            if granted is not None and not self.closed:
+                return granted
+            self.release(granted)
+        reason = "each was replaced too often, or the pool was shut down"
+        for worker in self._workers:
+            if worker.start_error and worker.offers(affinity) and not self.closed:
+                reason = f"{worker.name!r} does not start ({worker.start_error}); a later call tries again"
+        raise WorkerDied(f"no worker is left for {subtask.label}: {reason}")
 
-    def release(self, worker: Worker) -> None:
-        """Give the worker to the call that has waited longest and may use it, or mark it as idle."""
-        if worker.backend is not None:
-            for entry in self._waiting:
-                subtask, future = entry
-                if not future.done() and worker.can_run(subtask):
-                    self._waiting.remove(entry)
-                    future.set_result(worker)
-                    return
+    def release(self, worker: Worker | None) -> None:
+        """Give the worker to the next call that may use it, or mark it as idle. Calls without a worker get None."""
+        if worker is None:
+            return
+        if worker.backend is not None and self._waiting.grant(worker, worker.offers):
+            return
         self._idle.append(worker)
-        for subtask, future in self._waiting:
-            if worker.backend is None and not future.done() and not self._has_worker_for(subtask):
-                future.set_exception(_make_no_worker_error(subtask))
+        if worker.backend is None:
+            for future, (_, affinity) in self._waiting.calls.items():
+                if not future.done() and not self._has_worker_for(affinity):
+                    future.set_result(None)
 
-    def _has_worker_for(self, subtask: SubTask) -> bool:
-        """Return whether a worker exists, or will be replaced, that may run the subtask."""
+    def take_unreachable(self) -> list[Worker]:
+        """Reserve the workers whose last start has failed."""
+        unreachable = [worker for worker in self._idle if worker.start_error]
+        self._idle = [worker for worker in self._idle if not worker.start_error]
+        return unreachable
+
+    def _has_worker_for(self, affinity: str | None) -> bool:
+        """Return whether a worker with this affinity exists, or is being replaced."""
         return not self.closed and any(
-            (worker.backend is not None or worker not in self._idle) and worker.can_run(subtask)
+            (worker.backend is not None or worker not in self._idle) and worker.offers(affinity)
             for worker in self._workers
         )
-
-
-def _make_no_worker_error(subtask: SubTask) -> WorkerDied:
-    return WorkerDied(f"no worker is left for {subtask.label}: each was replaced too often, or the pool was shut down")
 
 
 class PoolChannel:
@@ -239,10 +242,14 @@ class ActorPool:
         async with ActorPool([ActorPoolConfig("thread:", count=4)]) as pool:
             results = await pool.run_many([SubTask(work, (k,)) for k in range(100)])
 
-    A pool belongs to one event loop. Each worker is replaced at most `max_restarts` times.
+    A pool belongs to one event loop. By default, a worker is replaced up to three times in a row, and each answer
+    resets that count. With `max_restarts`, it is replaced at most so often in all. If no replacement starts, as during
+    a server's outage, later calls try again, with growing pauses.
     """
 
-    def __init__(self, configs: ActorPoolConfig | Sequence[ActorPoolConfig], *, max_restarts: int = 3) -> None:
+    def __init__(
+        self, configs: ActorPoolConfig | Sequence[ActorPoolConfig], *, max_restarts: int = RESTARTS_IN_A_ROW
+    ) -> None:
         """Raises ActorError without a configuration, or if two workers would have the same name."""
         config_list = [configs] if isinstance(configs, ActorPoolConfig) else list(configs)
         if not config_list:
@@ -257,8 +264,10 @@ class ActorPool:
         self._start_lock = asyncio.Lock()
         self._start_task: asyncio.Task[None] | None = None  # starts all workers for the first time
         self._replacing: set[asyncio.Task[None]] = set()
-        self._release_tasks: set[asyncio.Task[None]] = set()
-        """Tasks that wait for workers that still run a call whose caller was cancelled."""
+        self._watchers: set[asyncio.Task[None]] = set()
+        """Tasks that wait for a call without a caller, or for unreachable workers. A shutdown cancels them."""
+        self._is_redialing = False
+        self._pause_s = MIN_PAUSE_S
         self._shutdown_task: asyncio.Task[None] | None = None
 
     @property
@@ -310,11 +319,13 @@ class ActorPool:
             raise ActorError(f"no worker for {subtask.affinity!r}; the pool has: {', '.join(affinities)}")
         attempt = 0
         while True:
+            self._redial_unreachable()
             worker = await self._queue.acquire(subtask)
+            deadline = None if subtask.timeout is None else asyncio.get_running_loop().time() + subtask.timeout
             try:
                 result = await worker.call(subtask)
             except WorkerDied as error:
-                await self._replace_shielded(worker)
+                await await_shielded(self._replace(worker))
                 if isinstance(error, WorkerGone) and not self._queue.closed:
                     continue
                 if attempt >= subtask.max_retries or self._queue.closed:
@@ -324,16 +335,16 @@ class ActorPool:
                     ) from error
                 attempt += 1
             except asyncio.CancelledError as error:
-                if STILL_RUNNING in error.args:
-                    self._release_when_idle(worker)
+                if error.args[:1] == (STILL_RUNNING,) and not self._queue.closed:
+                    _add_task(self._release_when_idle(worker, error.args[1], deadline), self._watchers)
                 else:
-                    self._queue.release(worker)
+                    self._release(worker, has_answered=False)
                 raise
             except BaseException:
-                self._queue.release(worker)
+                self._release(worker)
                 raise
             else:
-                self._queue.release(worker)
+                self._release(worker)
                 return result
 
     async def run_many(self, subtasks: Iterable[SubTask], *, limit: int | None = None) -> list[Any]:
@@ -352,19 +363,20 @@ class ActorPool:
         if missing := sorted(requested - self.workers.keys()):
             raise ActorError(f"no worker {missing[0]!r} for {label}; the pool has: {', '.join(self.workers)}")
         reserved: list[Worker] = []
+        self._redial_unreachable()
         try:
             for name in self.workers:
                 if name in requested:
-                    reservation = SubTask(_nothing, affinity=name, require=True, name=label)
+                    reservation = SubTask(lambda: None, affinity=name, require=True, name=label)
                     reserved.append(await self._queue.acquire(reservation))
             yield reserved
         finally:
+            replacements = [self._replace(worker) for worker in reserved if worker.died]
             for worker in reserved:
                 if not worker.died:
-                    self._queue.release(worker)
-            for worker in reserved:
-                if worker.died:
-                    await self._replace_shielded(worker)
+                    self._release(worker)
+            for replacement in replacements:
+                await await_shielded(replacement)
 
     async def open_channel(self, name: str) -> PoolChannel:
         """Return a channel that connects all workers of the pool."""
@@ -406,50 +418,79 @@ class ActorPool:
         self._queue.open()
         self._started = True
 
-    def _release_when_idle(self, worker: Worker) -> None:
-        """Give the worker to others once it has ended a call without a caller."""
+    def _release(self, worker: Worker, has_answered: bool = True) -> None:
+        if worker.died:
+            self._replace(worker)
+            return
+        if has_answered:
+            worker.restarts_at_answer = worker.restarts
+        self._queue.release(worker)
 
-        async def wait_and_release() -> None:
-            try:
-                if worker.backend is not None:
-                    with suppress(Exception):  # it is replaced when it is next used
-                        await worker.backend.call(_nothing)  # after the calls before it
-            finally:
-                self._queue.release(worker)
+    async def _release_when_idle(self, worker: Worker, call: asyncio.Future[Any], deadline: float | None) -> None:
+        """Give the worker to others once it has ended a call without a caller. Replace it at the call's deadline."""
+        timeout = None if deadline is None else deadline - asyncio.get_running_loop().time()
+        await asyncio.wait([call], timeout=timeout)
+        worker.died = worker.died or not call.done()
+        self._release(worker, has_answered=False)
 
-        task = asyncio.create_task(wait_and_release())
-        self._release_tasks.add(task)
-        task.add_done_callback(self._release_tasks.discard)
-
-    async def _replace_shielded(self, worker: Worker) -> None:
-        """Replace a worker. A cancelled caller does not stop the replacement."""
-        replacing = asyncio.create_task(self._replace_backend(worker))
-        self._replacing.add(replacing)
-        replacing.add_done_callback(self._replacing.discard)
-        await await_shielded(replacing)
+    def _replace(self, worker: Worker) -> asyncio.Task[None]:
+        """Replace a worker in a task, which a cancelled caller does not stop."""
+        return _add_task(self._replace_backend(worker), self._replacing)
 
     async def _replace_backend(self, worker: Worker) -> None:
-        """Start a new backend in place of a dead one. After too many attempts the worker stays without one."""
+        """Start a new backend in place of a dead one. Each restart that is left allows one attempt."""
         dead_backend, worker.backend, worker.died = worker.backend, None, False
+        attempts = self.max_restarts - worker.restarts
+        if self.max_restarts is RESTARTS_IN_A_ROW:
+            attempts += worker.restarts_at_answer
         try:
             if dead_backend is not None:
                 await dead_backend.close()
-            while worker.backend is None and not self._queue.closed and worker.restarts < self.max_restarts:
-                worker.restarts += 1
-                with suppress(ActorError, OSError):  # no server yet, or no memory or descriptors left
-                    await worker.start(self.deliver)
+            while worker.backend is None and not self._queue.closed and attempts > 0:
+                attempts -= 1
+                await self._try_restart(worker)
         finally:
+            self._queue.release(worker)
+
+    async def _try_restart(self, worker: Worker) -> None:
+        try:
+            await worker.start(self.deliver)
+        except Exception as error:  # no server yet, or no memory or descriptors left
+            worker.start_error = format_error(error)
+        else:
+            worker.start_error = ""
+            worker.restarts += 1
+
+    def _redial_unreachable(self) -> None:
+        if not self._is_redialing and not self._queue.closed and (workers := self._queue.take_unreachable()):
+            self._is_redialing = True
+            _add_task(self._redial(workers), self._watchers)
+
+    async def _redial(self, workers: list[Worker]) -> None:
+        """Try once more to start these workers, after a pause. Only calls that have no other worker wait for that."""
+
+        async def restart_and_release(worker: Worker) -> None:
+            await self._try_restart(worker)
+            if worker.backend is not None:
+                workers.remove(worker)
+                self._queue.release(worker)
+
+        await asyncio.sleep(self._pause_s)
+        await asyncio.gather(*map(restart_and_release, workers), return_exceptions=True)
+        self._is_redialing = False
+        self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S) if workers else MIN_PAUSE_S
+        for worker in workers:  # together, so that waiting calls get their error before the next attempt
             self._queue.release(worker)
 
     async def _shut_down(self) -> None:
         if self._start_task is not None and not self._start_task.done():
             self._start_task.cancel()
             await asyncio.wait([self._start_task])
-        if self._replacing:
-            await asyncio.wait(self._replacing)
+        for watcher in self._watchers:
+            watcher.cancel()
+        if tasks := self._replacing | self._watchers:
+            await asyncio.wait(tasks)
         await self._close_backends()
-        if self._release_tasks:
-            await asyncio.wait(self._release_tasks)
 
     async def _close_backends(self) -> None:
         backends = [worker.backend for worker in self.workers.values() if worker.backend is not None]
@@ -458,5 +499,8 @@ class ActorPool:
         await asyncio.gather(*(backend.close() for backend in backends), return_exceptions=True)
 
 
-def _nothing() -> None:
-    """Do nothing. This is the call of a worker that is only reserved. It is pickled by name, so keep the name."""
+def _add_task(work: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]) -> asyncio.Task[None]:
+    task = asyncio.create_task(work)
+    tasks.add(task)
+    task.add_done_callback(tasks.discard)
+    return task

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import socket
+import sys
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Self
 
 from byzflow.actors.calls import await_shielded
 from byzflow.actors.child_main import NOT_STARTED
-from byzflow.actors.child_process import ChildProcess, make_thread_variables, reap_child, start_child
+from byzflow.actors.child_process import EXIT_TIMEOUT_S, ChildProcess, make_thread_variables, reap_child, start_child
+from byzflow.actors.host import was_interrupted
 from byzflow.actors.remote import LinkBackend, LinkWorker, serve_link
-from byzflow.errors import ActorError
+from byzflow.errors import ActorError, LinkClosed, WorkerDied
 from byzflow.transport.link import Link
 from byzflow.transport.memory_link import open_process_link
 
@@ -41,6 +46,7 @@ class ProcessBackend(LinkBackend):
         self.threads = threads
         self._process: ChildProcess | None = None
         self._pid: int | None = None
+        self._is_closed = False
 
     @property
     def pid(self) -> int | None:
@@ -49,6 +55,7 @@ class ProcessBackend(LinkBackend):
 
     async def connect(self, name: str) -> Link:
         self._process, control = start_child(MAIN, [name], make_thread_variables(self.threads), messages=True)
+        self._is_closed = False
         control.setblocking(False)
         try:
             self._pid = await asyncio.to_thread(self._process.wait_for_pid)
@@ -61,16 +68,37 @@ class ProcessBackend(LinkBackend):
 
     async def close(self) -> None:
         """End the link. A process that does not end by itself within two seconds is killed."""
+        self._is_closed = True
         await super().close()
         if self._process is not None:
             await await_shielded(asyncio.to_thread(reap_child, self._process))
 
+    async def _send_request(self, kind: str, *arguments: Any, on_late: Callable[[Any], object] | None = None) -> Any:
+        try:
+            return await super()._send_request(kind, *arguments, on_late=on_late)
+        except WorkerDied as error:
+            is_gone = self._rpc is not None and (self._rpc.has_ended or isinstance(error.__context__, LinkClosed))
+            if is_gone and self._process is not None and not self._is_closed:
+                with suppress(TimeoutError):
+                    code = await asyncio.to_thread(self._process.wait, 2 * EXIT_TIMEOUT_S)  # its programs end first
+                    error.args = (f"{error}; it ended with {_describe_exit_code(code)}",)
+            raise
+
+
+def _describe_exit_code(code: int) -> str:
+    with suppress(ValueError):  # no signal has this number
+        return f"signal {-code}, {signal.Signals(-code).name}"
+    return f"exit code {code}"
+
 
 def run_worker(control: socket.socket, name: str) -> None:
     """Serve the owner's socket, in the child process. This unpickles calls, so it is never used for a peer."""
+    worker = LinkWorker(name)
 
     async def serve_owner() -> None:
         control.send(b"+")  # tells the owner that everything is loaded
-        await serve_link(await open_process_link(control, "the owner of this worker"), LinkWorker(name))
+        await serve_link(await open_process_link(control, "the owner of this worker"), worker)
 
     asyncio.run(serve_owner())
+    if was_interrupted(worker.host):
+        sys.exit(1)  # as after a kill, so that detached programs end too

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
+from inspect import getattr_static, iscoroutinefunction
 from typing import Any
 
 from byzflow.actors.backend import Backend
 from byzflow.actors.host import Host, Route
 from byzflow.actors.mailbox import Message
 from byzflow.actors.offers import EXCLUSIVE, Allowlist
-from byzflow.actors.rpc import CANCEL_TIMEOUT_S, Rpc
+from byzflow.actors.rpc import CALL_KINDS, CANCEL_TIMEOUT_S, MAX_OPEN_REQUESTS, Rpc
 from byzflow.errors import ActorError, WorkerDied, WorkerGone
 from byzflow.transport.link import Link
 
@@ -25,6 +26,8 @@ class LinkBackend(Backend):
         self._running: asyncio.Task[None] | None = None
         self._route: Route | None = None
         self._name = ""
+        self._room = asyncio.Semaphore(MAX_OPEN_REQUESTS)
+        self._classes: dict[int, Any] = {}  # of the objects
 
     @abstractmethod
     async def connect(self, name: str) -> Link:
@@ -41,6 +44,7 @@ class LinkBackend(Backend):
     async def create(self, cls: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[int, list[str]]:
         match await self._send_request("create", self.named(cls), list(args), dict(kwargs)):
             case [int(number), [*methods]] if all(isinstance(name, str) for name in methods):
+                self._classes[number] = cls
                 return number, methods
             case answer:
                 raise self._make_malformed_answer_error("create", answer)
@@ -50,6 +54,7 @@ class LinkBackend(Backend):
 
     async def drop(self, number: int) -> None:
         """Remove an object from the worker. An untrusted worker has `CANCEL_TIMEOUT_S` seconds to answer."""
+        self._classes.pop(number, None)
         with suppress(WorkerDied, TimeoutError):
             # A cancelled task drops its objects too, and `asyncio.timeout` fails there before Python 3.11.3.
             await asyncio.wait_for(self._send_request("drop", number), None if self.trusted else CANCEL_TIMEOUT_S)
@@ -82,7 +87,11 @@ class LinkBackend(Backend):
     async def _send_request(self, kind: str, *arguments: Any, on_late: Callable[[Any], object] | None = None) -> Any:
         if self._rpc is None:
             raise WorkerGone(f"this {self.scheme} worker was never started")
-        return await self._rpc.request(kind, *arguments, on_late=on_late)
+        fn = getattr_static(self._classes.get(arguments[0]), arguments[1], None) if kind == "invoke" else None
+        # A server limits all requests. Elsewhere, one that may wait for a later request must not keep that out.
+        is_plain_call = kind in CALL_KINDS and not iscoroutinefunction(fn or arguments[0])
+        async with self._room if is_plain_call or not self.trusted else nullcontext():
+            return await self._rpc.request(kind, *arguments, on_late=on_late)
 
     def _make_malformed_answer_error(self, kind: str, answer: Any) -> ActorError:
         peer = "" if self._rpc is None else self._rpc.link.peer

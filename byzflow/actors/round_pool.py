@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from byzflow.actors.backend import Backend
-from byzflow.actors.pool import ActorPool, ActorPoolConfig
+from byzflow.actors.pool import RESTARTS_IN_A_ROW, ActorPool, ActorPoolConfig
 from byzflow.actors.schemes import resolve
 from byzflow.actors.subtask import SubTask
 from byzflow.aggregation.participation import aggregate_round
@@ -38,7 +38,10 @@ class RoundPool:
 
     def __getstate__(self) -> dict[str, Any]:
         configs = {id(worker.config): worker.config for worker in self._pool.workers.values()}
-        return {"configs": list(configs.values()), "max_restarts": self._pool.max_restarts}
+        state: dict[str, Any] = {"configs": list(configs.values())}
+        if self._pool.max_restarts is not RESTARTS_IN_A_ROW:
+            state["max_restarts"] = self._pool.max_restarts
+        return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self._pool = ActorPool(**state)

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
+import traceback
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from itertools import count
 from typing import Any
@@ -20,7 +23,6 @@ from byzflow.errors import (
     WorkerGone,
     error_from_wire,
     error_to_wire,
-    make_error_portable,
     sanitize_text,
 )
 from byzflow.transport.link import REFUSED, Frame, Link, Unreadable
@@ -28,6 +30,8 @@ from byzflow.transport.link import REFUSED, Frame, Link, Unreadable
 RequestHandler = Callable[[str, list[Any]], AbstractAsyncContextManager[Any]]
 """Yields the result of a request. Nothing changes the result within the block, which lasts until it was sent."""
 RESULT, ERROR, CANCEL = "result", "error", "cancel"
+CALL_KINDS = ("call", "create", "invoke")  # requests that run a user's code
+MAX_OPEN_REQUESTS = 1024
 CANCEL_TIMEOUT_S = 60.0
 
 
@@ -40,13 +44,15 @@ class Rpc:
     WorkerDied, and requests of the other end are cancelled.
     """
 
-    def __init__(self, link: Link, handle: RequestHandler, *, limit: int = 1024) -> None:
+    def __init__(self, link: Link, handle: RequestHandler, *, limit: int | None = None) -> None:
         """`async with handle(kind, arguments)` answers a request of the other end. At most `limit` of them run at once.
 
-        Further requests are rejected. Nothing more is read until the rejection was sent.
+        Further requests are rejected. Nothing more is read until the rejection was sent. By default, only an untrusted
+        end has a limit.
         """
         self.link = link
-        self._handle, self._limit = handle, limit
+        self._handle = handle
+        self._limit = limit or (math.inf if link.trusted else MAX_OPEN_REQUESTS)
         self._request_ids = count(1)
         self._pending_answers: dict[int, asyncio.Future[Any]] = {}
         self._handler_tasks: dict[int, asyncio.Task[None]] = {}
@@ -100,23 +106,26 @@ class Rpc:
         try:
             return await calls.await_shielded(future)
         except asyncio.CancelledError:
-            still_running = False
             if not future.done():  # before Python 3.11.3, a timeout raises no TimeoutError in a cancelled task
-                still_running = not await asyncio.create_task(self._cancel_request(number, future))
-            if on_late is not None and future.done() and not future.cancelled() and future.exception() is None:
+                with suppress(asyncio.CancelledError):  # a second cancellation ends only the wait
+                    await calls.await_shielded(self._cancel_request(number, future))
+            if not future.done():
+                raise asyncio.CancelledError(calls.STILL_RUNNING, future) from None
+            if future.exception() is None and on_late is not None:
                 on_late(future.result())
-            if still_running:
-                raise asyncio.CancelledError(calls.STILL_RUNNING) from None
             raise
         finally:
-            self._pending_answers.pop(number, None)
+            if future.done():
+                del self._pending_answers[number]
+            else:
+                future.add_done_callback(lambda _: self._pending_answers.pop(number))
 
     async def close(self, reason: str = "the worker was closed") -> None:
         self._abort_requests(reason)
         await self.link.close()
 
-    async def _cancel_request(self, number: int, future: asyncio.Future[Any]) -> bool:
-        """Cancel a request at the other end, and wait for its end. Return False if it still runs there."""
+    async def _cancel_request(self, number: int, future: asyncio.Future[Any]) -> None:
+        """Cancel a request at the other end, and wait for its end, but not for ever."""
         limit_s = calls.CANCEL_WAIT_S if self.link.trusted else CANCEL_TIMEOUT_S
         notice = f"waiting up to {limit_s:g} s for workers to finish their cancelled calls; Ctrl-C stops waiting"
         try:
@@ -126,10 +135,8 @@ class Rpc:
                 with calls.log_long_wait(notice):
                     await wait_ignoring_errors(future)
         except TimeoutError:
-            if self.link.trusted:
-                return False
-            await self.close(f"{self.link.peer} did not end a cancelled request within {CANCEL_TIMEOUT_S:g} s")
-        return True
+            if not self.link.trusted:
+                await self.close(f"{self.link.peer} did not end a cancelled request within {CANCEL_TIMEOUT_S:g} s")
 
     async def _dispatch_frame(self, frame: Frame) -> asyncio.Task[None] | None:
         """Handle one frame. Return the task that answers it, if it needs one."""
@@ -157,33 +164,34 @@ class Rpc:
         else:
             task = asyncio.create_task(self._handle_request(frame))
             self._handler_tasks[frame.number] = task
-            task.add_done_callback(lambda _: self._forget_request(frame.number))
             return task
         return None
 
-    def _forget_request(self, number: int) -> None:
-        self._handler_tasks.pop(number, None)
-        self._answering.discard(number)
-
     async def _handle_request(self, frame: Frame) -> None:
-        async with AsyncExitStack() as until_sent:
-            try:
-                if isinstance(frame.body, Unreadable):
-                    raise ArgumentError(f"the request cannot be unpickled in the worker: {frame.body.reason}")
-                result = await until_sent.enter_async_context(self._handle(frame.kind, frame.body))
-            except asyncio.CancelledError:
-                await self._send_answer(frame.number, ActorError("the call was cancelled"))
-            except Exception as error:
-                await self._send_answer(frame.number, error)
-            else:
+        try:
+            if isinstance(frame.body, Unreadable):
+                raise ArgumentError(f"the request cannot be unpickled in the worker: {frame.body.reason}")
+            async with self._handle(frame.kind, frame.body) as result:
                 await self._send_answer(frame.number, result, RESULT)
+        except asyncio.CancelledError:
+            if frame.number not in self._answering:
+                await self._send_answer(frame.number, ActorError("the call was cancelled"))
+        except Exception as error:
+            is_refusal = frame.kind not in CALL_KINDS or isinstance(error, ActorError)
+            if not self.link.trusted and not is_refusal:
+                text = sanitize_text("".join(traceback.format_exception(error)), 5 * MAX_MESSAGE_CHARS)
+                logging.getLogger("byzflow").warning("a client's call failed: %s", text.strip().replace("\n", "\n  "))
+            if frame.number not in self._answering:
+                await self._send_answer(frame.number, error)
+        finally:  # at once, because the other end may now use the room
+            del self._handler_tasks[frame.number]
+            self._answering.discard(frame.number)
 
     async def _send_answer(self, number: int, outcome: Any, kind: str = ERROR) -> None:
-        body = outcome
+        is_plain_error = kind == ERROR and not self.link.trusted  # an untrusted end gets no traceback
+        body = error_to_wire(outcome) if is_plain_error else outcome
         if number in self._handler_tasks:
             self._answering.add(number)
-        if kind == ERROR:
-            body = make_error_portable(outcome) if self.link.trusted else error_to_wire(outcome)
         with suppress(LinkClosed):
             try:
                 await self.link.send(Frame(kind, number, body))

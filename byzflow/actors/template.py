@@ -12,11 +12,14 @@ import gc
 import importlib
 import json
 import os
+import resource
+import secrets
 import selectors
 import signal
 import socket
 import sys
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pkgutil import resolve_name
@@ -29,6 +32,10 @@ from byzflow.errors import ActorError
 
 PRELOADED_MODULES = ("numpy", "torch", "byzflow.actors.remote")  # every child needs them
 PR_SET_PDEATHSIG, PR_SET_NAME = 1, 15
+# Linux no longer enforces this limit, so its value can mark a child and all programs that it starts.
+# A process group would also find them, but would cut them off from the terminal and its signals.
+RLIMIT_LOCKS = 10
+GRACE_S = 1.0  # between SIGTERM and SIGKILL: multiprocessing's tracker, for example, removes shared memory
 
 
 class Forked:
@@ -149,7 +156,8 @@ def main() -> None:
     gc.freeze()  # so that children share this memory
     server = _ForkServer(owner_pid, requests)
     server.serve()
-    os._exit(0)  # without the slow cleanup of torch, because the children end only with this process
+    _end_programs(server.marks.values(), keep_detached=False)
+    os._exit(0)  # without the slow cleanup of torch
 
 
 class _ForkServer:
@@ -158,10 +166,12 @@ class _ForkServer:
     def __init__(self, owner_pid: int, requests: socket.socket) -> None:
         self._owner_pid, self._requests = owner_pid, requests
         self._children: dict[int, socket.socket] = {}  # by process id
+        self.marks: dict[int, int] = {}  # of each child and its programs
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()  # readable when a process has ended
         self._wakeup_writer.setblocking(False)
         signal.set_wakeup_fd(self._wakeup_writer.fileno(), warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)  # Python writes there only if a signal has a handler
+        signal.signal(signal.SIGTERM, lambda *_: requests.shutdown(socket.SHUT_RD))  # ends `serve`
         self._selector = selectors.DefaultSelector()
         self._selector.register(requests, selectors.EVENT_READ)
         self._selector.register(self._wakeup_reader, selectors.EVENT_READ)
@@ -182,12 +192,16 @@ class _ForkServer:
             self._report_exits()
 
     def _fork_child(self, control_fd: int, status_fd: int, spec_fd: int, *output_fds: int) -> None:
+        mark = secrets.randbits(62)
         pid = os.fork()
         if not pid:
+            with suppress(OSError, ValueError):  # a hard limit forbids it
+                resource.setrlimit(RLIMIT_LOCKS, (mark, resource.getrlimit(RLIMIT_LOCKS)[1]))
             run_and_exit(lambda: self._run_child(control_fd, status_fd, spec_fd, *output_fds))
         for fd in (control_fd, spec_fd, *output_fds):
             os.close(fd)
         owner = self._children[pid] = socket.socket(fileno=status_fd)
+        self.marks[pid] = mark
         _send_status(owner, pid=pid)
         self._selector.register(owner, selectors.EVENT_READ, pid)
 
@@ -195,6 +209,7 @@ class _ForkServer:
         for pid, owner in list(self._children.items()):
             exited_pid, status = os.waitpid(pid, os.WNOHANG)
             if exited_pid:
+                _end_programs([self.marks.pop(pid)], keep_detached=status == 0)
                 self._selector.unregister(owner)
                 _send_status(owner, code=os.waitstatus_to_exitcode(status))
                 owner.close()
@@ -204,6 +219,7 @@ class _ForkServer:
         """Run the requested function in the child, which ends with the template, which ends with the owner."""
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
         os.close(status_fd)
         self._selector.close()
         for sock in (self._requests, self._wakeup_reader, self._wakeup_writer, *self._children.values()):
@@ -224,6 +240,27 @@ class _ForkServer:
         sys.modules["numpy"].random.seed()  # or all children would draw the same numbers
         sys.modules["torch"].default_generator.seed()
         resolve_name(function)(socket.socket(fileno=control_fd), *arguments)
+
+
+def _end_programs(marks: Collection[int], keep_detached: bool) -> None:
+    """End the processes with these marks. `keep_detached` exempts those in another session, such as daemons."""
+    asked: set[int] = set()
+    kill_time = time.monotonic() + GRACE_S
+    while (pids := set(_find_programs(marks, keep_detached))) and time.monotonic() < kill_time + GRACE_S:
+        is_late = time.monotonic() > kill_time
+        for pid in pids if is_late else pids - asked:
+            with suppress(OSError):  # it has ended
+                os.kill(pid, signal.SIGKILL if is_late else signal.SIGTERM)
+        asked |= pids
+        time.sleep(0.01)
+
+
+def _find_programs(marks: Collection[int], keep_detached: bool) -> Iterator[int]:
+    for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
+        with suppress(OSError):  # it has ended, is a zombie without a program, or belongs to another user
+            is_marked = resource.prlimit(pid, RLIMIT_LOCKS)[0] in marks and os.readlink(f"/proc/{pid}/exe")
+            if is_marked and (not keep_detached or os.getsid(pid) == os.getsid(0)):
+                yield pid
 
 
 def _send_status(owner: socket.socket, **message: int) -> None:

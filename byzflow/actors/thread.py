@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Self, TypeVar
 
 from byzflow.actors import calls
@@ -87,12 +88,12 @@ class ThreadBackend(Backend):
             await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             task.cancel()
-            with calls.log_long_wait(calls.THREAD_STILL_RUNS):
-                done, _ = await asyncio.wait(futures, timeout=calls.CANCEL_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
+            with calls.log_long_wait(calls.THREAD_STILL_RUNS), suppress(asyncio.CancelledError):
+                await asyncio.wait(futures, timeout=calls.CANCEL_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
             if on_late is not None and task.done() and not task.cancelled() and task.exception() is None:
                 on_late(task.result())
-            if not done:
-                raise asyncio.CancelledError(calls.STILL_RUNNING) from None
+            if not task.done():
+                raise asyncio.CancelledError(calls.STILL_RUNNING, task) from None
             raise
         if not task.done():
             task.cancel()

@@ -31,6 +31,8 @@ class GraphBuilder:
 
     def __init__(self) -> None:
         self._nodes: list[GraphNode] = []
+        self._names: set[str] = set()
+        self._last_numbers: dict[str, int] = {}  # by the base of a name
 
     def input(self, name: str) -> LazyNode:
         """Add an input that is given when the graph runs."""
@@ -50,6 +52,7 @@ class GraphBuilder:
             raise GraphError(f"the inputs {', '.join(foreign)} belong to another builder")
         node = GraphNode(name or self._choose_unused_name(op), op, {key: value.source for key, value in inputs.items()})
         self._nodes.append(node)
+        self._names.add(node.name)
         return LazyNode(self, node.name)
 
     def build(self, *outputs: LazyNode) -> ComputationGraph:
@@ -62,5 +65,8 @@ class GraphBuilder:
     def _choose_unused_name(self, op: Any) -> str:
         op_name = op.partition("(")[0].strip() if isinstance(op, str) else getattr(op, "name", None)
         base = str(op_name or getattr(op, "__name__", None) or type(op).__name__)
-        used = {node.name for node in self._nodes}
-        return next(name for k in range(len(used) + 1) if (name := base if not k else f"{base}_{k + 1}") not in used)
+        number = self._last_numbers.get(base, 1)
+        while (name := base if number == 1 else f"{base}_{number}") in self._names:
+            number += 1
+        self._last_numbers[base] = number
+        return name

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from byzflow.actors.calls import (
@@ -17,6 +18,7 @@ from byzflow.actors.calls import (
     wait_ignoring_errors,
 )
 from byzflow.actors.subtask import Pool, SubTask, run_subtasks
+from byzflow.actors.waiting import start_in_thread
 from byzflow.common.deprecation import keep_old_names
 from byzflow.errors import GraphError
 
@@ -80,7 +82,7 @@ async def call_without_blocking(fn: Callable[..., Any], *args: Any, **kwargs: An
     """Return fn(...): awaited if it is a coroutine, else run in a thread. A cancelled caller waits for the thread."""
     if inspect.iscoroutinefunction(fn):
         return await await_with_plain_errors(fn(*args, **kwargs))
-    thread_call = asyncio.ensure_future(asyncio.to_thread(call_with_plain_errors, fn, *args, **kwargs))
+    thread_call = await start_in_thread(fn, partial(call_with_plain_errors, fn, *args, **kwargs))
     try:
         result = await await_shielded(thread_call)
     except asyncio.CancelledError:

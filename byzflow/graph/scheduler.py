@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
+from itertools import count
 from logging import getLogger
 from typing import Any
 
@@ -12,17 +13,21 @@ from byzflow.actors.calls import task_group
 from byzflow.actors.mailbox import Mailbox
 from byzflow.actors.mailbox import Message as Message  # exported by this package
 from byzflow.actors.subtask import Pool
+from byzflow.actors.waiting import STEP_PRIORITY, Priority
 from byzflow.common.deprecation import keep_old_names
 from byzflow.errors import GraphError
 from byzflow.graph.nodes import ComputationGraph, GraphInput, GraphNode, MessageSource
 from byzflow.graph.operator import OpContext
+
+_run_numbers = count()
 
 
 class NodeScheduler:
     """Runs a graph, over a pool if there is one. Independent nodes run at the same time.
 
     Several runs may overlap, because the scheduler keeps no state of a run. A result that is no output is freed when
-    the last node that needs it has finished.
+    the last node that needs it has finished. If nodes wait for a worker or a thread, those that continue a branch go
+    first, so that few results exist at once.
 
         results = await NodeScheduler(graph, pool=pool).run({"gradients": rows})
     """
@@ -54,8 +59,10 @@ class NodeScheduler:
         consumers = Counter(name for node in self.graph.nodes.values() for name in node.dependencies())
         consumers.update(self.graph.outputs)  # the caller
         sorter = self.graph.sorter()
+        priorities = _compute_priorities(self.graph)
 
         async def run_node(node: GraphNode) -> None:
+            STEP_PRIORITY.set(priorities[node.name])
             try:
                 resolved = {key: await self._resolve_input(src, values, results) for key, src in node.inputs.items()}
                 context = OpContext(node.name, self.metadata)
@@ -95,6 +102,23 @@ class NodeScheduler:
         if not isinstance(payload, Mapping) or value.field not in payload:
             raise GraphError(f"the message {value.message_type!r} has no field {value.field!r}")
         return payload[value.field]
+
+
+def _compute_priorities(graph: ComputationGraph) -> dict[str, Priority]:
+    """Put earlier runs first, then deeper nodes, which consume results. Keep the inputs of one node together."""
+    depths: dict[str, int] = {}
+    for name, node in graph.nodes.items():
+        depths[name] = 1 + max((depths[source] for source in node.dependencies()), default=0)
+    run_number = next(_run_numbers)
+    priorities: dict[str, Priority] = {}
+    outputs = set(graph.outputs)
+    pending = [name for name in reversed(depths) if name in outputs]
+    while pending:
+        name = pending.pop()
+        if name not in priorities:
+            priorities[name] = run_number, -depths[name], len(priorities)
+            pending += reversed(graph.nodes[name].dependencies())
+    return priorities
 
 
 def _check_pool_use(graph: ComputationGraph) -> None:

@@ -75,7 +75,7 @@ class RayTasks:
             if "failed to import on the worker" in (message := str(error.cause)):
                 cause = message.splitlines()[-1]
                 raise ActorError(f"a machine of the Ray cluster lacks a module: {cause}; install it there") from None
-            raise error.cause from None
+            raise error.cause from error  # its text is the worker's traceback
         except RayError as error:
             raise WorkerDied(f"{subtask.label} ended with its process on Ray: {format_error(error)}") from None
 

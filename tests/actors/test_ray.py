@@ -23,10 +23,11 @@ import numpy as np
 import pytest
 
 from byzflow.actors import ActorPool, ActorPoolConfig, SubTask, resolve, spawn
-from byzflow.actors.conformance import CHECKS, _run_check, echo
+from byzflow.actors.conformance import CHECKS, _run_check, doze, echo, fail
 from byzflow.errors import ActorError, WorkerDied
 from tests.metadata_mock import MetadataMock
 from tests.tiers import weekly_except
+from tests.transport.hub_links import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed")]
 RAY_HAS_TOKENS = find_spec("ray") is None or version("ray") != "2.51.1"  # the oldest Ray that byzflow takes has none
@@ -87,6 +88,31 @@ def test_a_killed_actor_is_replaced() -> None:
             os.kill(pid, signal.SIGKILL)
             tasks = [SubTask(echo, (k,), max_retries=3) for k in range(20)]
             assert await pool.run_many(tasks) == list(range(20))
+
+    asyncio.run(main())
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.weekly
+def test_a_pool_recovers_when_the_cluster_has_room_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    from byzflow_ray import backend
+
+    def start_program() -> int:
+        return subprocess.Popen(["sleep", "600"]).pid
+
+    async def main() -> None:
+        config = ActorPoolConfig("ray:", options={"num_cpus": 1})
+        async with ActorPool(config) as pool:
+            pid = await pool.run_subtask(SubTask(start_program))
+            with monkeypatch.context() as patch:
+                patch.setattr(backend, "PLACEMENT_TIMEOUT_S", 0.1)
+                patch.setitem(config.options, "num_cpus", 100)
+                with pytest.raises(WorkerDied, match="no room"):
+                    await pool.run_subtask(SubTask(doze, (600,), timeout=0.1, max_retries=1))
+            with pytest.raises(ValueError, match="no good") as caught:
+                await pool.run_subtask(SubTask(fail, ("no good",)))
+            assert caught.traceback[-1].name == "fail"
+            await wait_until(lambda: not Path(f"/proc/{pid}/exe").exists())
 
     asyncio.run(main())
 

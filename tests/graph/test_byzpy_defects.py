@@ -241,7 +241,8 @@ def find_sleeping_functions(code: str) -> Iterator[str]:
 ALLOWED_SLEEPS = {
     "transport/hub.py": {"Hub.dial", "Hub.keep", "Hub._handshake_and_serve"},  # backoff; a refusal is to be read
     "actors/tcp.py": {"TcpBackend._reconnect_when_lost"},  # a link that broke as it came is dialled again
-    "actors/pool.py": {"Worker.call.close_after_timeout"},  # the timeout itself
+    "actors/pool.py": {"Worker.call.close_after_timeout", "ActorPool._redial"},  # the timeout itself; backoff
+    "actors/template.py": {"_end_programs"},  # only a parent can wait for a process
     "actors/conformance.py": {  # work that takes a while, and calls that are to be under way
         "doze", "Account.add", "Account.wait", "_check_waiting_call_does_not_block",
         "_check_worker_survives_cancellation", "_check_close_fails_running_and_later_calls",

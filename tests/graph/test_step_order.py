@@ -1,0 +1,108 @@
+"""Steps that free memory go first, and steps that wait for each other still run."""
+
+import asyncio
+import threading
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from byzflow.actors import ActorPool, ActorPoolConfig, here, run_blocking
+from byzflow.graph import CallableOp, GraphBuilder, NodeScheduler
+
+BRANCHES = 100
+
+
+class Checkpoint:
+    pass
+
+
+def run_graph(graph, threads=2):
+    async def main():
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(threads))
+        async with ActorPool(ActorPoolConfig("thread:", 2)) as pool:
+            return await asyncio.wait_for(NodeScheduler(graph, pool=pool).run(), 300)
+
+    return asyncio.run(main())
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("options", [{"on_pool": True}, {"on_pool": True, "affinity": "cpu", "require": True}, {}])
+@pytest.mark.parametrize("shape", ["one reducer", "two reducers", "two loads", "shared input"])
+def test_few_values_are_alive_at_once(shape, options):
+    alive = weakref.WeakSet()
+    counts = []
+
+    def load(**inputs):
+        alive.add(checkpoint := Checkpoint())
+        counts.append(len(alive))
+        return checkpoint
+
+    builder = GraphBuilder()
+
+    def add_nodes(fn, **inputs):
+        op = CallableOp(fn, **{"on_pool": False} | options)
+        return [builder.node(op, **{key: nodes[k] for key, nodes in inputs.items()}) for k in range(BRANCHES)]
+
+    shared = {"config": [builder.node(lambda: 0)] * BRANCHES} if shape == "shared input" else {}
+    inputs = {"first": add_nodes(load, **shared)}
+    if shape == "two loads":
+        inputs["second"] = add_nodes(load)
+    outputs = add_nodes(lambda **values: 1, **inputs)
+    if shape == "two reducers":
+        outputs += add_nodes(lambda **values: 1, **inputs)
+    assert sum(run_graph(builder.build(*outputs)).values()) == len(outputs)
+    assert max(counts) <= 20
+
+
+async def receive_value(value):
+    return value + (await here().receive("numbers")).value
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    "receive",
+    [receive_value, lambda value: here().receive("numbers"), lambda value: run_blocking(receive_value(value))],
+    ids=["coroutine", "awaitable", "blocking"],
+)
+def test_receivers_do_not_take_the_workers_of_an_earlier_sender(receive):
+    async def send_to_all():
+        for name in ("thread-0", "thread-1") * 20:
+            await here().send(name, "numbers", 1)
+
+    builder = GraphBuilder()
+    loads = [builder.node(CallableOp(lambda: 1, on_pool=True)) for _ in range(20)]
+    receivers = [builder.node(CallableOp(receive, on_pool=True), value=load) for load in loads]
+    sender = builder.node(CallableOp(send_to_all, on_pool=True))
+    assert len(run_graph(builder.build(*receivers, sender))) == 21
+
+
+@pytest.mark.medium
+def test_as_many_steps_run_at_once_as_there_are_threads():
+    barrier = threading.Barrier(50, timeout=300)
+    builder = GraphBuilder()
+    steps = [builder.node(CallableOp(barrier.wait, on_pool=False)) for _ in range(50)]
+    assert sorted(run_graph(builder.build(*steps), threads=50).values()) == list(range(50))
+
+
+def test_independent_steps_start_in_the_order_of_the_graph():
+    order = []
+    builder = GraphBuilder()
+    steps = [builder.node(CallableOp(lambda k=k: order.append(k), on_pool=False)) for k in range(9)]
+    run_graph(builder.build(*reversed(steps)), threads=1)
+    assert order == list(range(9))
+
+
+def test_unnamed_nodes_are_numbered_in_linear_time():
+    class CountingSet(set):
+        lookups = 0
+
+        def __contains__(self, name):
+            self.lookups += 1
+            return super().__contains__(name)
+
+    builder = GraphBuilder()
+    builder._names = CountingSet()
+    builder.node(abs, name="abs_2")
+    assert [builder.node(abs).source for _ in range(300)] == ["abs", *(f"abs_{k}" for k in range(3, 302))]
+    assert builder._names.lookups < 1000
