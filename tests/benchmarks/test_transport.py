@@ -53,3 +53,12 @@ def test_every_peer_says_how_to_get_it() -> None:
     for contestant in CONTESTANTS.values():
         if contestant.needs:
             assert "pip install" in contestant.needs
+
+
+@pytest.mark.weekly
+@pytest.mark.slow
+def test_the_benchmark_of_calls_runs() -> None:
+    command = [sys.executable, "-m", "benchmarks.speed.transport.calls", "--rounds", "1"]
+    process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
+    assert process.returncode == 0, process.stderr
+    assert "10,000 steps" in process.stdout
