@@ -38,7 +38,8 @@ class BiasReference:
         return np.sort(values, axis=0)[-1 - self.f]
 
     def discount(self, log_ratio):
-        return log_ratio / max(1, self.persistence / 1.5) - 0.05
+        repeats = self.persistence / 1.5 if self.persistence > 2 else 1
+        return log_ratio / repeats - 0.05
 
     def add_scores(self, scores):
         """Advance the evidence of the three other symptoms. This comes first in a step."""
