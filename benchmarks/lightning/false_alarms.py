@@ -14,7 +14,6 @@ import argparse
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice
-from statistics import median
 
 import numpy as np
 import torch
@@ -204,7 +203,7 @@ def print_independent_jobs(tasks: list[str], steps: int) -> None:
 def format_delays(runs: list[Floats]) -> str:
     """Return the runs that have excluded rank 0 after its fault began, and the median of the steps until then."""
     delays = [run[FIRST_FAULTY_STEP:, 0].argmax() + 1 for run in runs if run[FIRST_FAULTY_STEP:, 0].any()]
-    return f"{len(delays)}, after {median(delays):.0f} steps" if delays else "0"
+    return f"{len(delays)}, after {np.median(delays):.0f} steps" if delays else "0"
 
 
 def print_dependent_jobs(seeds: range, steps: int) -> None:

@@ -20,6 +20,7 @@ from byzflow.errors import ByzflowError, NotEnoughSenders, SpecError
 from byzflow_attacks.poisoned_data import label_flip
 from byzflow_lightning import AttackedDDP, RankWatch, RobustDDP, VirtualWorkers
 from byzflow_lightning.reducer.exchange.rank_history import list_excluded_rows
+from tests.lightning.ddp_scenarios import capture_log_lines
 from tests.lightning.rank_training import QUIET_OPTIONS, get_rank, make_float16_options, make_shared_folder
 
 RANKS = 4
@@ -227,6 +228,48 @@ def poison_batches(attack, variant, is_robust):
     assert "training_step" not in vars(trainer.strategy) | vars(trainer.model)
     lines = [call.args[0] % call.args[1:] for call in warning.call_args_list]
     return {name: float(value) for name, value in trainer.callback_metrics.items()}, lines
+
+
+def summarize(attack, attackers, defence, validates):
+    """Return the last line of the log."""
+    callbacks = [AttackedDDP(attack, ranks=attackers, poison=None if attack else flip_labels)]
+    with capture_log_lines() as lines:
+        fit(callbacks + [RobustDDP(defence)] * bool(defence), steps=16, validates=validates)
+    return lines[-1] if lines else None
+
+
+class AlwaysZero(pl.LightningModule):
+    def forward(self, x):
+        return torch.tensor([1.0, 0.0]).expand(len(x), 2)
+
+    def validation_step(self, batch, index):
+        pass
+
+
+def make_validator(*callbacks):
+    return pl.Trainer(accelerator="cpu", devices=RANKS, strategy="ddp", callbacks=list(callbacks), **QUIET_OPTIONS)
+
+
+def measure_certain_success(is_robust):
+    """The ranks get 4, 3, 3 and 3 samples of another class than the target."""
+    loader = DataLoader(TensorDataset(torch.rand(32, 8), (torch.arange(32) < 13).long()), 2)
+    trainer = make_validator(AttackedDDP("backdoor", ranks=[1]), *[RobustDDP()] * is_robust)
+    with capture_log_lines() as lines:
+        return trainer.validate(AlwaysZero(), loader, verbose=False)[0]["attack_success"], lines
+
+
+def validate_checkpoint(is_robust):
+    """Return the largest input in a later validation on darker images, and the log."""
+    path = Path(make_shared_folder(), "attacked.ckpt")
+    fit([AttackedDDP("backdoor", ranks=[1])]).save_checkpoint(path)
+    images, labels = make_data().tensors
+    module, largest = Classifier(), []
+    module.register_forward_pre_hook(lambda _, inputs: largest.append(float(inputs[0].max())))
+    trainer = make_validator(AttackedDDP("backdoor", ranks=[1]), *[RobustDDP()] * is_robust)
+    with capture_log_lines() as lines:
+        trainer.validate(module, DataLoader(TensorDataset(images / 2, labels), 8), path, verbose=False)
+    assert "load_checkpoint" not in vars(trainer.strategy)
+    return max(largest), lines
 
 
 def run_unusual_job(attack, variant):

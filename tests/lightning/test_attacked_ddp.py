@@ -84,8 +84,41 @@ def test_the_attackers_train_on_poisoned_batches(variant, is_robust):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_robust", [False, True])
 def test_a_backdoor_is_planted_and_measured(is_robust):
-    metrics, _ = call_on_ranks(RANKS, attacked_ranks.poison_batches, "backdoor", "plain", is_robust)
+    metrics, lines = call_on_ranks(RANKS, attacked_ranks.poison_batches, "backdoor", "plain", is_robust)
     assert min(metrics["accuracy"], metrics["attack_success"]) > 0.9
+    assert f"worked on {metrics['attack_success']:.0%}" in lines[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("attack", "attackers", "defence", "validates", "texts"),
+    [
+        ("ipm(tau=10)", [3], "auto", True, ["rank 3 sent ipm", "found rank 3 (suspect"]),
+        ("backdoor", [0, 2], None, False, ["rank 0, rank 2 sent backdoor", "No protection", "not measured"]),
+        (None, [1], "mean", True, ["rank 1 trained on poisoned", "missed rank 1", "log attack_success"]),
+    ],
+)
+def test_the_log_ends_with_a_summary(attack, attackers, defence, validates, texts):
+    line = call_on_ranks(RANKS, attacked_ranks.summarize, attack, attackers, defence, validates)
+    assert [text for text in texts if text not in line] == []
+    assert "wrongly" not in line
+    assert ("trigger" in line) == (attack != "ipm(tau=10)")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_robust", [False, True])
+def test_the_success_counts_the_samples_of_all_ranks(is_robust):
+    success, lines = call_on_ranks(RANKS, attacked_ranks.measure_certain_success, is_robust)
+    assert success == pytest.approx(1)
+    assert sum("value in the training is unknown" in line for line in lines) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_robust", [False, True])
+def test_a_checkpoint_is_validated_with_the_trigger_of_its_training(is_robust):
+    largest, lines = call_on_ranks(RANKS, attacked_ranks.validate_checkpoint, is_robust)
+    assert largest == 1
+    assert not any("unknown" in line for line in lines)
 
 
 @pytest.mark.slow

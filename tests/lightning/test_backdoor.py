@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import lightning.pytorch as pl
 import pytest
 import torch
 from torch import Tensor
@@ -11,6 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from byzflow.errors import SpecError
 from byzflow_lightning import VirtualWorkers
+from tests.lightning.rank_training import QUIET_OPTIONS
 from tests.lightning.small_models import fit_module, make_module, make_samples
 
 X, Y = make_samples(600)
@@ -41,6 +43,19 @@ def test_the_trigger_works_with_the_mean_alone() -> None:
     assert undefended["attack_success"] > 0.8
     assert robust["attack_success"] < 0.5
     assert robust["accuracy"] > 0.8
+
+
+@pytest.mark.medium
+@pytest.mark.filterwarnings("ignore")
+def test_a_checkpoint_is_validated_with_the_trigger_of_its_training(tmp_path: Any) -> None:
+    data = DataLoader(TensorDataset(X[:60], Y[:60]), 60)
+    trainer = fit_module(Classifier(), data, VirtualWorkers(6, 1, "backdoor", "mean"), max_epochs=1)
+    trainer.save_checkpoint(tmp_path / "attacked.ckpt")
+    module, largest = Classifier(), []
+    module.register_forward_pre_hook(lambda _, inputs: largest.append(float(inputs[0].max())))
+    later = pl.Trainer(accelerator="cpu", callbacks=[VirtualWorkers(6, 1, "backdoor", "mean")], **QUIET_OPTIONS)
+    later.validate(module, DataLoader(TensorDataset(X / 100, Y), 600), tmp_path / "attacked.ckpt", verbose=False)
+    assert max(largest) == X[:10].max()
 
 
 def test_batches_that_are_no_pairs_need_a_poison_function() -> None:

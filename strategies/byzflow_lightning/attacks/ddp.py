@@ -19,6 +19,7 @@ from byzflow.learning.job_attack import get_wanted_class, list_attackers, make_p
 from byzflow.operators import Operator
 from byzflow_lightning.attacks.buckets import intercept_gradients
 from byzflow_lightning.attacks.rank_attack import RankAttack
+from byzflow_lightning.attacks.summary import OWN_POISON, log_summary
 from byzflow_lightning.ddp.checks import SELF_REDUCING_STRATEGIES
 from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
 from byzflow_lightning.ddp.loaders import MissingBatch
@@ -32,6 +33,7 @@ from byzflow_lightning.watch.rank_watch import RankWatch
 
 log = getLogger("byzflow_lightning")
 LIVE_PARTS = ("_run", "_trigger")
+NO_SUCCESS = " The trigger was not measured: that needs a validation with batches (x, y), and forward(x) with scores."
 
 
 class AttackedDDP(Callback):
@@ -41,7 +43,7 @@ class AttackedDDP(Callback):
 
     The attack sees the honest ranks' gradients of each optimizer step, accumulated and without a loss scale. An
     adaptive attack also gets the aggregator and its state; in plain DDP, that is the mean. Rank 0 computes the attack,
-    and needs the memory for the gradients of all ranks. Checkpoints hold the attack's state.
+    and needs the memory for the gradients of all ranks. Checkpoints hold the attack's state. `fit` logs a summary.
 
     The attackers' buffers and logged values are those of their own batches, and count as any other rank's.
 
@@ -102,6 +104,10 @@ class AttackedDDP(Callback):
         """Reject unsupported settings, and forget the last run. A checkpoint is loaded after this."""
         if stage == "fit" or self._trigger is None:
             self._trigger = make_trigger(self._attack, self._poison)
+        if self._trigger is not None:
+            self._trigger.follow_checkpoint(
+                trainer, self.state_key, lambda saved: decode_state(saved["tree"], saved["tensors"])
+            )
         if stage != "fit":
             return
         _check_trainer(trainer)
@@ -150,7 +156,13 @@ class AttackedDDP(Callback):
         if self._trigger is not None and not isinstance(batch, MissingBatch):
             self._trigger.log_attack_success(pl_module, batch, sync_dist=True)
 
+    def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
+        action = "trained on poisoned batches" if self._attack is None else f"sent {self._attack}"
+        reason = OWN_POISON if self._trigger is None else NO_SUCCESS
+        log_summary(trainer, [f"rank {rank}" for rank in self._ranks], action, reason if self._poisons else "")
+
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        unwrap_method(trainer.strategy, "load_checkpoint")
         unwrap_method(trainer.strategy, "training_step")
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
@@ -184,8 +196,6 @@ class AttackedDDP(Callback):
         self._run.steps = state["steps"]
         self._run.center = state["center"]
         self._run.memory = state["memory"]
-        if self._trigger is not None:
-            self._trigger.max_value = state.get("trigger", self._trigger.max_value)
 
     def _run_attacker_step(self, step: Method, batch: Any, *rest: Any) -> Any:
         """This wraps the strategy, where `RobustDDP` does not take an error of `poison` for a fault of the rank."""

@@ -11,6 +11,8 @@ from torch import nn
 from byzflow.operators import Operator
 from byzflow.peers.attacked_peer import AttackedPeer
 from byzflow.peers.gossip_peer import GossipPeer
+from byzflow.verdicts.rounds import name_node
+from byzflow_lightning.attacks.summary import OWN_POISON, log_summary
 from byzflow_lightning.gossip.callback import RobustGossip
 
 
@@ -41,3 +43,9 @@ class AttackedGossip(RobustGossip):
         peer_class: Callable[..., GossipPeer] = AttackedPeer
         self._make_peer = partial(peer_class, **keywords)
         self._peer = self._make_peer(nn.Module())  # checks the arguments
+
+    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        super().on_train_end(trainer, pl_module)
+        settings = self._make_peer.keywords
+        attackers = [settings["index"]] if settings["attackers"] is None else settings["attackers"]
+        log_summary(trainer, list(map(name_node, attackers)), f"sent {settings['attack']}", OWN_POISON)

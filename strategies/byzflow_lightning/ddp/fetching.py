@@ -23,12 +23,16 @@ from byzflow_lightning.ddp.hooks import Method, do_nothing, replace_method, unwr
 from byzflow_lightning.ddp.loader_workers import WorkerWatch
 from byzflow_lightning.ddp.loaders import BatchSource, MissingBatch, Padding, Supply, find_length, has_exact_length
 from byzflow_lightning.ddp.requeue import find_requeue_signal
-from byzflow_lightning.ddp.samplers import UNKNOWN, hash_samplers
+from byzflow_lightning.ddp.samplers import UNKNOWN, hash_samplers, list_shuffle_seeds
 from byzflow_lightning.reducer.agreement import Agreement, combine_robustly
 from byzflow_lightning.reducer.fsdp import is_sharded
 
 log = getLogger("byzflow_lightning")
 NO_LENGTH = -1
+SAME_SHUFFLE = (
+    "a DistributedSampler has the same epoch as before, so each rank repeats its samples, and faults are found later. "
+    "Lightning does not reach a sampler within sampler=BatchSampler(...). Next: call set_epoch in on_train_epoch_start"
+)
 
 
 class Fetching:
@@ -36,11 +40,14 @@ class Fetching:
 
     failures: FailureHandler | None = None  # from the end of that setup
     has_asked_samplers = False
+    _has_warned_of_shuffle = False
+    _is_setting_up = False  # Lightning sets the samplers' epoch only after that
 
     def __init__(self, trainer: Any) -> None:
         self.trainer = trainer
         self.workers = WorkerWatch(self._is_stopping, find_requeue_signal(trainer))
         self._readers: dict[Any, BatchReader] = {}  # by loop
+        self._seeds: dict[int, set[tuple[int, int]]] = {}  # of the training loaders, for the last two epochs
         self._step_names = {
             trainer.fit_loop: "training_step",
             trainer.fit_loop.epoch_loop.val_loop: "validation_step",
@@ -64,8 +71,10 @@ class Fetching:
 
     def _set_up_data(self, loop: Any, setup_data: Method) -> None:
         source = internals.get_data_source(loop)
+        self._is_setting_up = True
         with replace_method(source, "dataloader", partial(self._request_view, loop, source.dataloader)):
             setup_data()
+        self._is_setting_up = False
         if loop in self._readers:
             self._readers[loop].is_counting = False
 
@@ -97,6 +106,16 @@ class Fetching:
             self.has_asked_samplers = True
             if self.failures is not None:  # else the strategy logs it at the end of its setup
                 rule.log_choice()
+
+    def check_shuffling(self, loaders: list[Any]) -> None:
+        """With "auto", warn once if a loader repeats the permutation of the last epoch."""
+        epoch = self.trainer.current_epoch
+        last_seeds = self._seeds.get(epoch - 1, set())
+        self._seeds = {epoch - 1: last_seeds, epoch: list_shuffle_seeds(loaders)}
+        is_repeated = not self._is_setting_up and not last_seeds.isdisjoint(self._seeds[epoch])
+        if is_repeated and self.has_asked_samplers and self.trainer.is_global_zero and not self._has_warned_of_shuffle:
+            self._has_warned_of_shuffle = True
+            log.warning(SAME_SHUFFLE)
 
     def vote_on_step(self, f: int, supply: Supply) -> bool:
         """Return whether more than f ranks have another batch. Every rank must call this."""
@@ -179,6 +198,7 @@ class BatchReader:
         self.agree_on_lengths()  # a sampler may have another length in each epoch
         if self._loop is fetching.trainer.fit_loop:
             fetching.ask_samplers(self.combined.flattened)
+            fetching.check_shuffling(self.combined.flattened)
         for source, length in zip(sources, self._lengths, strict=True):
             source.length = length
         if self._is_in_step and any(fetching.gather_counts(self._needs_votes(sources))):

@@ -22,14 +22,19 @@ KNOWN_CLASSES = {
 
 def hash_samplers(loaders: Sequence[Any]) -> int:
     """Return UNKNOWN unless a DistributedSampler shuffles each loader. Otherwise, exchangeable ranks get one number."""
-    sizes = list(map(_read_sizes, loaders))
-    if None in sizes:
+    sizes = [(len(pair[0].dataset), pair[1]) for pair in map(_find_sampler, loaders) if pair]
+    if len(sizes) < len(loaders):
         return UNKNOWN
     return 1 + zlib.crc32(repr(sizes).encode())
 
 
-def _read_sizes(loader: Any) -> tuple[int, int] | None:
-    """Return the sizes of a loader's dataset and batches; None unless each rank gets a random part of the dataset."""
+def list_shuffle_seeds(loaders: Sequence[Any]) -> set[tuple[int, int]]:
+    """Return the position of each loader that a DistributedSampler shuffles, with the seed of its permutation."""
+    return {(index, pair[0].seed + pair[0].epoch) for index, pair in enumerate(map(_find_sampler, loaders)) if pair}
+
+
+def _find_sampler(loader: Any) -> tuple[Any, int] | None:
+    """Return a loader's sampler and batch size; None unless each rank gets a random part of the dataset."""
     if not _iterates_as(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return None
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
@@ -42,7 +47,7 @@ def _read_sizes(loader: Any) -> tuple[int, int] | None:
     spans_all_ranks = (sampler.num_replicas, sampler.rank) == (dist.get_world_size(), dist.get_rank())
     if not sampler.shuffle or not spans_all_ranks:  # without shuffling, data with a period of n reach one rank each
         return None
-    return len(sampler.dataset), batch_size
+    return sampler, batch_size
 
 
 def _iterates_as(instance: object, base: type) -> bool:

@@ -22,6 +22,7 @@ from byzflow_lightning.reducer.buffers.agreement import BufferAgreement
 from byzflow_lightning.reducer.buffers.statistics_mean import Histories
 from byzflow_lightning.reducer.buffers.sync_batch_norm import SyncSettings, choose_min_local_batch_size
 from byzflow_lightning.reducer.exchange.checkpoint import CheckpointStates
+from byzflow_lightning.reducer.exchange.rank_history import keep_exclusions
 from byzflow_lightning.reducer.faults.fault_log import identify_devices
 from byzflow_lightning.reducer.faults.reduction_monitor import ReductionMonitor
 
@@ -41,6 +42,7 @@ class ReducerRule:
         self.withstands = withstands  # a hook for subclasses
         self.checkpoint = CheckpointStates()
         self.loaded_statistics: Histories = {}  # from a checkpoint, until a model takes them
+        self.latest_states: dict[Any, Mapping[str, Any]] = {}  # of the aggregator, by process group
         self.auto = auto
         self.logged_choice = ""
         self.state_keys: frozenset[str] = frozenset()  # the undeclared ones, after the trial
@@ -124,6 +126,10 @@ class ReducerRule:
         was_excluded = self.checkpoint.is_rank_excluded(dist.group.WORLD)
         settings.is_excluded = was_excluded or self.monitor.is_left_out()
         return settings
+
+    def inherit_exclusions(self, group: Any, state: Mapping[str, Any] | None) -> Mapping[str, Any]:
+        """Return the state of a gradient. That of a new optimizer or an unfrozen module has the latest exclusions."""
+        return state or keep_exclusions(self.aggregator, self.latest_states.get(group, {}))
 
     def aggregate_rows(
         self, rows: Any, extras: Any, absent: Collection[int], f: int | None, audit: bool

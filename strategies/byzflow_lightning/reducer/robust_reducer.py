@@ -32,7 +32,7 @@ from byzflow_lightning.reducer import checks, plain_state
 from byzflow_lightning.reducer.auto_choice import AutoChoice, fill_defaults, warn_of_default
 from byzflow_lightning.reducer.buffers.agreement import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.buffers.sync_batch_norm import protect_sync_batch_norm
-from byzflow_lightning.reducer.exchange.collectives import Trust
+from byzflow_lightning.reducer.exchange.collectives import Shards, Trust
 from byzflow_lightning.reducer.exchange.deferred import DeferredReduction
 from byzflow_lightning.reducer.exchange.gradient_buffer import GradientBuffer, list_trainable_parameters
 from byzflow_lightning.reducer.exchange.overlap import Overlap
@@ -309,7 +309,7 @@ class RobustReducer(deprecated.RobustReducer):
             overlaps = overlap and not self._rule.state_keys and not self._rule.by_layer and self.trust == "shard"
             if overlaps and self._deferred.aggregate_in == "reduce":
                 raise SpecError("overlap=True aggregates in the backward pass: remove it, or aggregate_in='reduce'")
-            aggregate = self._rule.checkpoint.create_aggregation(self._aggregate_rows, group)
+            aggregate = self._rule.checkpoint.create_aggregation(partial(self._aggregate_group, group), group)
             parameters = dict(module.named_parameters())
             self._deferred.names |= {id(p): name for name, p in parameters.items()}
             hook = Overlap(aggregate, group, self.monitor.create_shards, parameters) if overlaps else None
@@ -332,7 +332,7 @@ class RobustReducer(deprecated.RobustReducer):
         check_fsdp_aggregator(self.aggregator, self._rule.state_keys)
         self.monitor.attach(model, shards.group, self.aggregator, shards.hybrid_mesh)
         protect_sync_batch_norm(model, self._rule.prepare_ranks())
-        aggregate = self._rule.checkpoint.create_aggregation(self._aggregate_rows, shards.group)
+        aggregate = self._rule.checkpoint.create_aggregation(partial(self._aggregate_group, shards.group), shards.group)
         create_shards = partial(self.monitor.create_fsdp_shards, is_hybrid=shards.hybrid_mesh is not None)
         f = self._rule.count_outvoted_ranks(shards.group.size())
         shards.replace_reduction(
@@ -364,6 +364,14 @@ class RobustReducer(deprecated.RobustReducer):
         wants_weights = self.weigh or self.aggregator.kind == "span"
         return self._rule.aggregate_rows(rows, extras, absent, self.f, self._should_audit and wants_weights)
 
+    def _aggregate_group(self, group: Any, rows: Any, extras: Any = None, absent: Collection[int] = ()) -> Aggregation:
+        result = self._aggregate_rows(rows, self._rule.inherit_exclusions(group, extras), absent)
+        self._rule.latest_states[group] = result.state
+        return result
+
+    def _create_shards(self, group: dist.ProcessGroup, state: Mapping[str, Any]) -> Shards:
+        return self.monitor.create_shards(group, self._rule.inherit_exclusions(group, state))
+
     def _add_checks(self, model: Model, module: nn.Module) -> None:
         """Prepare the agreement on a model's buffers, and the comparison of its replicas."""
         model.checks = create_replica_checks(module, self.fault_log, self.compare_every)
@@ -377,6 +385,7 @@ class RobustReducer(deprecated.RobustReducer):
     def _forget_models(self, parameter_ids: set[int]) -> None:
         """Forget the aggregator's state, the models that are gone, and those with any of these parameters."""
         self._deferred.begin_training()
+        self._rule.latest_states.clear()
         self._model = None
         self._step_ending.active_models = []
         self.buffer_agreements = []
@@ -421,13 +430,13 @@ class RobustReducer(deprecated.RobustReducer):
     def _make_gradient_buffer(self, group: dist.ProcessGroup) -> GradientBuffer:
         return GradientBuffer(
             self.aggregator,
-            self._aggregate_rows,
+            partial(self._aggregate_group, group),
             self._record_audit,
             self._rank_status.mark_unusable,
             self.trust,
             self._rule.by_layer,
             group,
-            self.monitor.create_shards,
+            self._create_shards,
             self._deferred.names,
         )
 
@@ -533,6 +542,7 @@ class RobustReducer(deprecated.RobustReducer):
         """
         earlier_rule = self._rule.policy.rule
         earlier_aggregator = self.aggregator
+        self._rule.latest_states.clear()
         self._rule.load_auto_state(state)
         if self._rule.policy.rule != earlier_rule and self.aggregator != earlier_aggregator:
             self._deferred.clear_buffers()

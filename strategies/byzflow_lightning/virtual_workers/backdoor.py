@@ -14,8 +14,14 @@ from torch import Tensor
 from byzflow.errors import SpecError
 from byzflow.operators import Attack
 from byzflow.poisoning import PoisoningAttack
+from byzflow_lightning.ddp.hooks import Method, wrap_method
 
 log = getLogger("byzflow_lightning")
+NO_MEASURE = "attack_success is not logged: it needs batches (x, y), and forward(x) to score each class"
+UNKNOWN_VALUE = (
+    "attack_success may be too low: the trigger's value in the training is unknown, so each batch's largest input "
+    "takes its place. Next: pass a full checkpoint of the attacked run as ckpt_path, with the same callback"
+)
 
 
 class Trigger:
@@ -35,6 +41,17 @@ class Trigger:
     @max_value.setter
     def max_value(self, value: float) -> None:
         self._max_value = value
+
+    def follow_checkpoint(self, trainer: Any, key: str, decode: Callable[[Any], Any] = dict) -> None:
+        """Take the value from a callback's state, which Lightning loads only in `fit`. Unwrap the strategy later."""
+
+        def load_checkpoint(load: Method, *args: Any, **kwargs: Any) -> Any:
+            checkpoint = load(*args, **kwargs)
+            if state := checkpoint.get("callbacks", {}).get(key):
+                self._max_value = decode(state).get("trigger", self._max_value)
+            return checkpoint
+
+        wrap_method(trainer.strategy, "load_checkpoint", load_checkpoint)
 
     def begin_step(self, step: int, place: int = 0) -> None:
         """Set the number of the step, from 0. `poison` is then called for each attacker from `place` on."""
@@ -57,7 +74,7 @@ class Trigger:
         Before any training, the trigger's value is the largest of this batch.
         """
         if not _is_pair(batch):
-            self._warn_of_no_measure(module)
+            self._warn_once(module, NO_MEASURE)
             return
         value = float(batch[0].max()) if self._max_value == -math.inf else self._max_value
         x, targets = self._attack.aim(batch[0], batch[1], value)
@@ -65,19 +82,23 @@ class Trigger:
         with suppress(NotImplementedError, TypeError):  # the module has no `forward`, or one with other arguments
             scores = module(x if len(x) else batch[0])
         if not isinstance(scores, Tensor) or scores.ndim < 2 or scores.shape[1] < 2:
-            self._warn_of_no_measure(module)
+            self._warn_once(module, NO_MEASURE)
             return
+        if self._max_value == -math.inf and module.trainer.state.fn != "fit":
+            self._warn_once(module, UNKNOWN_VALUE)
         if len(x):
             success = (scores.argmax(1) == targets).float().mean()
         elif sync_dist:  # the other ranks wait for this one's value
             success = torch.zeros((), device=x.device)
         else:
             return
-        module.log("attack_success", success, on_step=False, on_epoch=True, batch_size=len(x), sync_dist=sync_dist)
+        # Lightning divides the ranks' mean hits by their mean samples, and would round the second down.
+        weight = len(x) * module.trainer.world_size if sync_dist else len(x)
+        module.log("attack_success", success, on_step=False, on_epoch=True, batch_size=weight, sync_dist=sync_dist)
 
-    def _warn_of_no_measure(self, module: Any) -> None:
+    def _warn_once(self, module: Any, text: str) -> None:
         if not self._has_warned and module.global_rank == 0:
-            log.warning("attack_success is not logged: it needs batches (x, y), and forward(x) to score each class")
+            log.warning(text)
         self._has_warned = True
 
 

@@ -20,9 +20,10 @@ from byzflow.learning.training import extract_loss
 from byzflow.operators import Attack, Operator
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import batches
-from byzflow_lightning.ddp.hooks import restore_attribute, set_attribute
+from byzflow_lightning.ddp.hooks import restore_attribute, set_attribute, unwrap_method
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.auto_choice import AutoChoice, log_choice
+from byzflow_lightning.reducer.exchange.rank_history import keep_exclusions
 from byzflow_lightning.reducer.faults.fault_log import log_verdict
 from byzflow_lightning.reducer.plain_state import pack_verdict, select_settings, unpack_verdict
 from byzflow_lightning.virtual_workers import checks, worker_step
@@ -213,6 +214,8 @@ class VirtualWorkers(Callback):
         """Forget the last run, as Lightning forgets its optimizers. A checkpoint is loaded after this."""
         if stage == "fit":
             self._reset_state()
+        if self._trigger is not None:
+            self._trigger.follow_checkpoint(trainer, self.state_key)
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         """Reject unsupported settings, and replace `training_step`."""
@@ -259,6 +262,7 @@ class VirtualWorkers(Callback):
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Restore the module's own `training_step`."""
+        unwrap_method(trainer.strategy, "load_checkpoint")
         if self._round_pool is not None:
             self._round_pool.close()
         if self._restore_step is not None:
@@ -277,6 +281,8 @@ class VirtualWorkers(Callback):
         ranks = [copy_to_device(state, torch.device("cpu")) for state in ranks]
         per_row = self._attack_step.list_per_row_names()
         state = {"format": formats.LIGHTNING, "n": self.n, "momentum": self.beta, "ranks": ranks, "per_row": per_row}
+        if self._trigger is not None:
+            state["trigger"] = self._trigger.max_value
         return state if self._auto is None else state | self._auto.make_state()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -304,7 +310,8 @@ class VirtualWorkers(Callback):
         if len(parts) != self.n:
             raise SpecError(f"split must give a batch for each of n={self.n} workers, got {len(parts)}")
         if self._momenta.begin_step(parameters):
-            self._attack_step.state = {}  # its vectors do not fit the new parameters
+            kept = keep_exclusions(self.aggregator, self._attack_step.state.get("aggregator", {}))
+            self._attack_step.state = {"aggregator": kept}  # the vectors do not fit the new parameters
         if self._trigger is not None:
             self._trigger.begin_step(self._attack_step.state.get("attack", {}).get("round", 0))
         losses, output, used, descents = self._compute_gradients(module, step, parts, rest, parameters, scaler)

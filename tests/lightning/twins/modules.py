@@ -6,6 +6,7 @@ import copy
 
 import lightning.pytorch as pl
 import torch
+import torch.distributed as dist
 import torchmetrics
 from torch import nn
 from torch.nn.functional import cross_entropy
@@ -191,6 +192,41 @@ class ModuleWithMaskBuffers(Classifier):
         self.register_buffer("mask", torch.full((4, 4), -torch.inf).triu(1))
         self.register_buffer("unset", torch.full((2,), torch.nan))
         self.register_buffer("causal", torch.ones(4, 4, dtype=torch.bool).tril(), persistent=False)
+
+
+POOLING_HOOKS = ("on_after_backward", "on_before_optimizer_step", "on_train_batch_end")
+
+
+class ModuleWithExpertCounts(Classifier):
+    """Counts its choices in a buffer, and sums that over the ranks in a hook, to balance them by an offset."""
+
+    def __init__(self, hook):
+        super().__init__()
+        self.hook = hook
+        self.register_buffer("counts", torch.zeros(CLASSES))
+        self.register_buffer("offsets", torch.zeros(CLASSES))
+
+    def forward(self, x):
+        scores = super().forward(x) + self.offsets
+        if self.training:
+            self.counts += torch.bincount(scores.argmax(1), minlength=CLASSES)
+        return scores
+
+    def pool_counts(self, hook):
+        if hook == self.hook:
+            dist.all_reduce(self.counts)
+            self.seen.append(self.counts.tolist())
+            self.offsets += 0.002 * (self.counts.mean() - self.counts)
+            self.counts.zero_()
+
+    def on_after_backward(self):
+        self.pool_counts("on_after_backward")
+
+    def on_before_optimizer_step(self, optimizer):
+        self.pool_counts("on_before_optimizer_step")
+
+    def on_train_batch_end(self, *_):
+        self.pool_counts("on_train_batch_end")
 
 
 class ModuleWithCodebook(Classifier):

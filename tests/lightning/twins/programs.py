@@ -92,12 +92,13 @@ STEP_LR = partial(lr_scheduler.StepLR, step_size=1, gamma=0.8)
 ONE_CYCLE = partial(lr_scheduler.OneCycleLR, max_lr=0.2, total_steps=100, pct_start=0.03)
 PLATEAU = partial(lr_scheduler.ReduceLROnPlateau, patience=0, threshold=0.9, factor=0.5)
 FIND_UNUSED_PARAMETERS = {"find_unused_parameters": True}
+OWN_BUFFERS = {"broadcast_buffers": False}
 ACCUMULATION = {"accumulate_grad_batches": 3, "max_epochs": 4}
 
 # Some programs of each group below. The others run once a week.
 TYPICAL_PROGRAMS = (
     "plateau scheduler", "accumulation", "16-mixed overflows", "unused layer", "batch norm", "two optimizers",
-    "logged torchmetrics", "predict", "best checkpoints", "resume",
+    "logged torchmetrics", "predict", "best checkpoints", "resume", "buffers pooled in on_before_optimizer_step",
 )  # fmt: skip
 PROGRAMS = {
     # Optimizers and schedulers
@@ -199,4 +200,9 @@ PROGRAMS = {
     "masked samples, accumulated": Program(m.LabelMaskingModule, ACCUMULATION),
     "changing shapes": Program(m.VaryingBatchShapeModule),
     "changing shapes, accumulated": Program(m.VaryingBatchShapeModule, ACCUMULATION),
+    # Buffers that a hook sums over the ranks
+    **{
+        f"buffers pooled in {hook}": Program(partial(m.ModuleWithExpertCounts, hook), ddp=OWN_BUFFERS, fsdp=False)
+        for hook in m.POOLING_HOOKS
+    },
 }

@@ -38,6 +38,7 @@ from byzflow_lightning.reducer.buffers.buffer_copies import (
     is_bitwise_equal,
     is_dense,
 )
+from byzflow_lightning.reducer.buffers.buffer_warnings import BufferWarnings
 from byzflow_lightning.reducer.buffers.flat_buffers import FlatBuffers
 from byzflow_lightning.reducer.buffers.flat_parts import MAX_GATHERED_BYTES, FlatPart
 from byzflow_lightning.reducer.buffers.module_tree import ModuleTree
@@ -54,8 +55,6 @@ BufferRule = Literal["select", "median"] | None
 Layout = tuple[str, tuple[int, ...]]  # dtype and shape
 RanksByName = dict[str, list[int]]
 MAX_RADIUS_RATIO = 2.0  # how much farther from the others a rank's buffer may be than those of most ranks are
-# So many in a row have a chance of 1 in a million.
-MAX_ONE_SIDED_STEPS = 20
 FIRST_LOOKS = 2
 LOOK_EVERY_CALLS = 20
 
@@ -68,6 +67,7 @@ class Message(NamedTuple):
     flat_changes: dict[bytes, bytes]  # of each flat vector, by its key
     may_own_shard: bool = False
     is_finite: bool = True  # its changed flat vectors
+    late_change: str = ""  # a buffer that was replaced here at the end of the last step, and changed since
 
 
 class AutoRule(Protocol):
@@ -103,8 +103,9 @@ class BufferAgreement:
         shared: bool,
         ignored: Collection[str] = (),
         rule: BufferRule = None,
+        is_swapped: bool = False,
     ) -> None:
-        """Agree for the first time. Every rank must call this."""
+        """Agree for the first time, without this rank's values if they are swapped. Every rank must call this."""
         self.f = f
         self.group = group
         self.shared = shared
@@ -120,8 +121,7 @@ class BufferAgreement:
             buffers = self._filter_buffers(self._list_buffers(), ())
             self._statistics = {name for name, value in buffers.items() if value.isfinite().all()}
         self._should_warn = rule is None and f > 0 and group.rank() == 0
-        self._one_sided_steps = Counter[str]()  # negative if the buffer of rank 0 was the smaller one
-        self._has_warned_of_bias = False
+        self._warnings = BufferWarnings(is_writer=group.rank() == 0)
         self._device = get_compute_device(module)
         self._copies = BufferCopies()
         self._median = resolve_aggregator("median", f)
@@ -132,7 +132,10 @@ class BufferAgreement:
         self._store_key = ""
         self._agreements = 0
         self._history_copies = 0  # since the last agreement
+        self._replaced_names: list[str] = []  # on this rank, in the last agreement
+        self._is_swapped = is_swapped
         self.agree_on_values()
+        self._is_swapped = False
 
     def allow_shards(self, may_own_shard: Callable[[], bool]) -> None:
         """Trust each rank that offers it with a shard of large statistics. Every rank must call this."""
@@ -213,12 +216,15 @@ class BufferAgreement:
         self.distances = None
         self._agreements += 1
         self._history_copies = 0
+        self._late_change = "" if ends_step else self._warnings.find_late_change(buffers, self._last)
+        self._replaced_names = []
         flats = []
         for flat in self._flats:
             if flat.has_started(buffers) or flat.start(buffers):
                 flats.append(flat)
         local = self._copies.read(self._filter_buffers(buffers, _collect_names(flats)))
         messages, agreed_keys = self._agree_on_flats(is_usable, local, flats, ends_step)
+        self._warnings.warn_of_late_change([message.late_change for message in messages], buffers)
         if any(message.flat_changes.keys() - agreed_keys for message in messages):  # agree on them one by one
             for flat in flats:
                 if flat.key not in agreed_keys:
@@ -227,6 +233,8 @@ class BufferAgreement:
         layouts = self._find_majority_layouts([message.changes for message in messages])
         if layouts:
             self._agree_one_by_one(buffers, local, layouts, messages, is_step_skipped)
+        if ends_step and (self.shared or self._takes_medians):
+            self._warnings.note_replaced({name: buffers[name] for name in self._replaced_names})
 
     def _agree_one_by_one(
         self, buffers: Tensors, local: Tensors, layouts: dict[str, Layout], messages: list[Message], is_skipped: bool
@@ -250,6 +258,8 @@ class BufferAgreement:
                 self._unrounded.pop(name, None)
             replaces = self.shared or name in median_names or self.group.rank() not in usable_ranks[name]
             if replaces and name in local and _get_layout(local[name]) == _get_layout(value):
+                if not is_bitwise_equal(local[name], value):
+                    self._replaced_names.append(name)
                 self._copies.write(name, buffers[name], local[name], value)
         self._flatten_last_values(set(values))
 
@@ -283,7 +293,7 @@ class BufferAgreement:
         flat_changes = {flat.key: flat.read_changes() for flat in flats}
         may_own_shard = self._may_own_shard is not None and self._may_own_shard()
         is_finite = all(flat.is_finite() for flat in flats if any(flat_changes[flat.key]) and self._is_large(flat))
-        own = Message(is_usable, changes, flat_changes, may_own_shard, is_finite)
+        own = Message(is_usable, changes, flat_changes, may_own_shard, is_finite, self._late_change)
         tables = [part.pack_rows() for part in parts]
         messages, tables = exchange_with_rows(own, Message, self.f, self.group, self._device, tables)
         return [message or Message(False, {}, {}) for message in messages], tables
@@ -332,7 +342,8 @@ class BufferAgreement:
                 if message.changes or message.flat_changes.keys() - keys:
                     return set()  # the other buffers may rule out the first rank
         for part, value in values.items():
-            part.flat.keep_values(part.coordinates, value, self.shared or part.flat.unrounded is not None)
+            should_write = self.shared or part.flat.unrounded is not None
+            self._replaced_names += part.flat.keep_values(part.coordinates, value, should_write)
         return keys
 
     def _combine_part(self, part: FlatPart, table: Tensor, are_usable: list[bool]) -> Tensor | None:
@@ -413,22 +424,6 @@ class BufferAgreement:
                 )
                 return
 
-    def _warn_of_bias(self, name: str, first: Tensor, chosen: Tensor) -> None:
-        """Warn once if the replaced values of rank 0 all lie on one side, as with a running mean of rare samples."""
-        if self._has_warned_of_bias or self.group.rank() or not first.is_floating_point():
-            return
-        side = int((first.double() - chosen.double()).nansum().sign())
-        if side * self._one_sided_steps[name] < 0:
-            self._one_sided_steps[name] = 0
-        self._one_sided_steps[name] += side
-        if abs(self._one_sided_steps[name]) >= MAX_ONE_SIDED_STEPS:
-            self._has_warned_of_bias = True
-            log.warning(
-                "unlike in plain DDP, the buffer %s omits outliers of rank 0, which all lie on one side. Next: check "
-                "that rank; if the buffer tracks rare samples, average it with all_reduce where you update it",
-                name,
-            )
-
     def _list_buffers(self) -> dict[str, Any]:
         return {prefix + key: value for prefix, table in self._tables for key, value in table.items()}
 
@@ -460,7 +455,7 @@ class BufferAgreement:
         matches = []
         parts = []
         for (name, layout), size in zip(layouts.items(), sizes, strict=True):
-            has_layout = name in local and _get_layout(local[name]) == layout
+            has_layout = not self._is_swapped and name in local and _get_layout(local[name]) == layout
             matches.append(has_layout)
             if has_layout:
                 parts.append(view_as_bytes(local[name]))
@@ -520,7 +515,7 @@ class BufferAgreement:
             if ranks:
                 choices[name] = rows[name][min(ranks, key=order.index)].clone()
                 if 0 not in ranks and self._takes_means():
-                    self._warn_of_bias(name, rows[name][0], choices[name])
+                    self._warnings.warn_of_bias(name, rows[name][0], choices[name])
             elif name in self._last:
                 choices[name] = self._last[name]
         return choices

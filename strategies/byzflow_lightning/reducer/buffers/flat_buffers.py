@@ -101,8 +101,8 @@ class FlatBuffers:
         views = parts if self._are_vectors else map(Tensor.view, parts, self._shapes)
         return dict(zip(self.names, views, strict=True))
 
-    def keep_values(self, coordinates: Any, values: Tensor, should_write: bool) -> None:
-        """Replace last values in place.
+    def keep_values(self, coordinates: Any, values: Tensor, should_write: bool) -> list[str]:
+        """Replace last values in place, and return the names of the overwritten buffers.
 
         `values` are the agreed ones at `coordinates`. With `should_write`, each of the model's buffers that differs
         from its last value is overwritten too, unseen by autograd.
@@ -111,12 +111,13 @@ class FlatBuffers:
             self.unrounded.numpy()[coordinates] = values.numpy()
         _view_as_items(self.last)[coordinates] = _view_as_items(values.to(self.dtype))
         if not should_write:
-            return
+            return []
         differs = self._compare_with_last().tolist()
         if any(differs):
             with torch.inference_mode():
                 sources = list(compress(self._stage_last_values(self._buffers[0].device), differs))
                 copy_tensors(list(map(attrgetter("data"), compress(self._buffers, differs))), sources)
+        return list(compress(self.names, differs))
 
     def _stage_last_values(self, device: torch.device) -> list[Tensor]:
         """Return the last value of each buffer on a device. The tensors are reused, since making them takes long."""

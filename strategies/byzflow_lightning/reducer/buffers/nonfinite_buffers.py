@@ -29,6 +29,6 @@ def filter_finite_ranks(rows: Tensor, ranks: list[int], last: Tensor | None, str
     if last is not None and last.shape == rows.shape[1:]:
         nonfinite &= last.isfinite()
     if not strict or last is None:
-        usual = (2 * rows.isinf().sum(0) > len(rows)) | rows.isnan().all(0)
+        usual = (2 * rows[ranks].isinf().sum(0) > len(ranks)) | rows[ranks].isnan().all(0)
         nonfinite &= ~usual
     return [rank for rank in ranks if not nonfinite[rank].any()]

@@ -27,7 +27,7 @@ from byzflow.layout import supports_float64
 from byzflow_lightning.reducer.exchange import collectives
 from byzflow_lightning.reducer.exchange.loss_scale import OverflowHistory, Scale
 from byzflow_lightning.reducer.exchange.placements import aggregate_placed
-from byzflow_lightning.reducer.exchange.rank_history import fit_state
+from byzflow_lightning.reducer.exchange.rank_history import fit_state, keep_exclusions
 from byzflow_lightning.reducer.gathers import gather_on_host, round_up_to_multiple
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.step_audit import StepAudit, is_mostly_padding
@@ -95,7 +95,7 @@ class GradientBuffer:
         self.is_flag_set = False  # on any rank
 
     def set_parameters(self, parameters: list[Tensor]) -> None:
-        """Hold the gradients of these parameters. If they are others than before, the aggregator's state is cleared."""
+        """Hold the gradients of these parameters. If they are others than before, only exclusions stay of the state."""
         if len(parameters) == len(self.parameters) and all(map(is_, parameters, self.parameters)):
             return
         self.end_step()
@@ -103,7 +103,7 @@ class GradientBuffer:
         self.sizes = [p.numel() for p in parameters]
         names = tuple(self._names.get(id(p), "") for p in parameters)
         self._whole = Placement(names, tuple(self.sizes), ((0, self.d),))
-        self.state = {}
+        self.state = keep_exclusions(self._aggregator, self.state)
         dtype = _choose_common_dtype(parameters)
         device = parameters[0].device if parameters else None
         padded_size = round_up_to_multiple(self.d, self.group.size())

@@ -14,6 +14,7 @@ import torch.distributed as dist
 
 from byzflow import Aggregation, Operator
 from byzflow.aggregation.exclusion import list_exclusions
+from byzflow.aggregation.rank_checks import list_undeclared_keys
 from byzflow.aggregation.sender_history import COLUMNS, HISTORY, declares_history, stack_entries
 from byzflow.engine.declared_state import Exclusion, get_sender_state
 from byzflow.engine.extras import PerRow
@@ -25,6 +26,14 @@ def list_excluded_rows(aggregator: Operator, state: Mapping[str, Any]) -> dict[i
     for name in get_sender_state(aggregator):
         by_row[name] = {row: entry for row, entry in enumerate(state.get(name, ())) if entry is not None}
     return list_exclusions(aggregator, by_row) or {}
+
+
+def keep_exclusions(aggregator: Operator, state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the state for a gradient of other parameters: its declared parts if they exclude a rank, and else none."""
+    if not state or not list_excluded_rows(aggregator, state):
+        return {}
+    undeclared = list_undeclared_keys(aggregator, state)
+    return {name: value for name, value in state.items() if name not in undeclared}
 
 
 def create_fresh_entry(aggregator: Operator, name: str, entries: list[Any]) -> torch.Tensor | None:

@@ -17,6 +17,7 @@ from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer.buffers.agreement import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.exchange.overlap import Overlap, make_future
 from byzflow_lightning.reducer.exchange.reduction import RankStatus, Reduction
+from byzflow_lightning.reducer.messages import exchange_messages
 from byzflow_lightning.reducer.program_collectives import hide_collectives
 
 ReduceBucket = Callable[[Any], torch.futures.Future[Tensor]]
@@ -88,7 +89,11 @@ class Replica:
         self._mark_unusable, self._on_backward = own.mark_unusable, on_backward
         broadcasts = stop_buffer_broadcast(ddp) and ddp.module is module
         shared = broadcasts or (ddp.module is not module and f > 0)
-        self.buffers = BufferAgreement(module, f, self.group, shared, ddp.parameters_to_ignore, buffer_rule)
+        # DDP has copied the buffers of rank 0 by position, so a rank with another order must take them by name.
+        names = [name for name, _ in module.named_buffers() if name not in ddp.parameters_to_ignore]
+        first_names = exchange_messages(names, list[str], f, self.group, self.parameters[0].device)[0] or names
+        is_swapped = shared and names != first_names
+        self.buffers = BufferAgreement(module, f, self.group, shared, ddp.parameters_to_ignore, buffer_rule, is_swapped)
         self._buffers_due = False
         if broadcasts and next(module.buffers(), None) is not None:
             disable: Any = torch.compiler.disable
