@@ -297,3 +297,21 @@ def test_the_monitor_charges_opponents_only_if_they_outnumber_f(f, are_charged):
     directions = np.eye(5, changes.MAX_COORDINATES)
     suspects._mark_opponents(updates, directions, -directions[0] - directions[1], [-1, -1, 1, 1, 1], f)
     assert [update.opposition is not None for update in updates] == [are_charged] * 2 + [False] * 3
+
+
+def test_an_old_sender_keeps_only_its_score_unless_it_is_suspect(monkeypatch):
+    monkeypatch.setattr(absent_senders, "MIN_RECENT_SENDERS", 1)
+    scores = {"short": None, "clean": 0, "scored": 1, "suspect": 1, "recent": 0}
+    table = ByNode({node: torch.tensor([score or 0.0] + [0] * 5 + [1]) for node, score in scores.items()})
+    table["short"] = torch.zeros(6)  # it was shortened before, so the search ends here
+    state = {"sender_evidence": table, "recent_damping": ByNode.fromkeys(scores)}
+    absent_senders.shorten_state(parse("screened_mean", f=1), state, {"suspect": {"is_suspect": True}}, 0)
+    assert {node: len(entry) for node, entry in table.items()} == {"short": 6, "scored": 6, "suspect": 7, "recent": 7}
+    assert list(state["recent_damping"]) == ["short", "suspect", "recent"]
+
+
+@pytest.mark.parametrize(("departed", "kept"), [(2, [0, 1, 8, 9]), (3, [1, 2, 8, 9])])
+def test_a_rule_remembers_as_many_departed_senders_as_it_has_members(departed, kept):
+    state = {"history": ByNode.fromkeys([*range(departed), 8, 9])}
+    absent_senders.drop_departed(parse("foolsgold"), state, members={8, 9})
+    assert list(state["history"]) == kept

@@ -1,5 +1,6 @@
 """What a server accepts in a round, and how far senders can move BatchNorm's statistics."""
 
+import re
 from logging import INFO, WARNING
 from math import inf, nan
 from types import SimpleNamespace
@@ -9,7 +10,7 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.aggregation import kappa_search, participation
+from byzflow.aggregation import kappa_search, loss_calls, participation
 from byzflow.aggregation.declared_sizes import assess_protection, check_sizes
 from byzflow.aggregation.model_arrays import find_unnamed_statistics
 from byzflow.aggregation.participation import aggregate_round, compute_sample_f, resolve_aggregator
@@ -310,3 +311,13 @@ def test_a_loss_jitters_beyond_a_thousandth_or_a_fiftieth_of_the_step(reversed_l
     check = LossCheck()
     check._compare_repeated(1000, second, reversed_loss)
     assert bool(check._jitter_warning) == is_warned
+
+
+def test_a_slow_validation_is_reported_after_each_ten_seconds(monkeypatch, caplog):
+    caplog.set_level(INFO, "byzflow")
+    clock = iter([100, 110, 111, 121, 122])
+    monkeypatch.setattr(loss_calls, "time", SimpleNamespace(perf_counter=clock.__next__))
+    runner = byzflow.RobustServer("loss_selection", 1, server_loss=float)._runner
+    loss_calls.LossCalls(runner).compute_losses(range(4))
+    assert re.findall(r"after (\d) calls of server_loss and (\d+)", caplog.text) == [("2", "11"), ("4", "22")]
+    assert (caplog.text.count("To shorten it"), caplog.text.count("max_validated")) == (1, 0)

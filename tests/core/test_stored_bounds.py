@@ -97,3 +97,29 @@ def test_a_private_run_is_not_rewound_from_a_copy_that_has_spent_less(tmp_path):
     save_state(tmp_path / "copy" / checkpoint.name, {"rounds": 1, "discarded_rounds": 1})
     with pytest.raises(CheckpointError, match="copy continues this run"):
         kept_checkpoints.rewind_run(checkpoint, 0, tmp_path / "second copy")
+
+
+def note_time(time):
+    return {"notes": {"time": time}}
+
+
+def count_releases(*counts):
+    return {"accountant": json.dumps({"compositions": [{"count": count} for count in counts]})}
+
+
+@pytest.mark.parametrize(
+    ("other", "own", "has_trained_more"),
+    [
+        ({"rounds": 2, "discarded_rounds": 2}, {"rounds": 3, "discarded_rounds": 0}, True),
+        ({"rounds": 2, "discarded_rounds": 1}, {"rounds": 3, "discarded_rounds": 0}, False),
+        (count_releases(2, 2) | {"discarded_rounds": 0}, count_releases(3), True),
+        (count_releases(2, 1), count_releases(3) | {"discarded_rounds": 0}, False),
+        (note_time("2"), note_time("1"), True),
+        (note_time("1"), note_time("1"), False),
+        (note_time("2"), note_time("1") | {"abandoned": {}}, False),
+        ({}, note_time("1"), True),
+        (note_time("1"), {}, False),
+    ],
+)
+def test_spent_privacy_is_compared_by_rounds_then_releases_then_time(other, own, has_trained_more):
+    assert kept_checkpoints._has_trained_more(other, own) == has_trained_more

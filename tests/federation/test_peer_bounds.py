@@ -298,3 +298,31 @@ def test_other_models_that_keep_getting_a_tenth_of_the_weight_are_reported_once(
 def test_without_a_model_the_length_of_a_vector_needs_more_than_f_senders(lengths, rejected):
     heard = Heard(dict(enumerate(map(torch.ones, lengths))), missing=(8, 9))
     assert list(VectorAggregator(parse("median", f=2), 2).aggregate(heard).rejected) == rejected
+
+
+@pytest.mark.parametrize(("senders", "seconds"), [(0, 1.5 * TIMEOUT_S), (1, 0.5 * TIMEOUT_S), (2, 0)])
+def test_an_attacker_waits_half_a_timeout_for_the_rest_of_the_honest_models(senders, seconds, caplog):
+    async def run():
+        peer = make_peer(round=1)
+        send_offers(peer, *[(TRAINED, 1)] * senders)
+        return list(await peer.wait_for_models([1, 2])), round(read_clock())
+
+    assert run_in_virtual_time(run()) == ([1, 2][:senders], seconds)
+    assert ("attacking without" in caplog.text) == (senders < 2)
+
+
+@pytest.mark.parametrize(("ratios", "warnings"), [([2.1] * 4, 1), ([2.1] * 2, 0), ([2.1, 2, 2.1, 2.1], 0)])
+def test_a_peer_with_large_updates_in_each_of_the_first_three_rounds_is_named(ratios, warnings, caplog):
+    log = PeerLog(advises_sizes=True)
+    for number, ratio in enumerate(ratios):
+        trained = {0: make_state(1), 1: make_state(1), 2: make_state(ratio)}
+        log.add_round(Received(0, number, make_state(0), trained, (), ()), {})
+    assert caplog.text.count("the updates of node 2") == len(caplog.records) == warnings
+
+
+@pytest.mark.parametrize(("trained", "is_idle"), [([0, 0, 0], True), ([0, 0], False), ([0, 0, 1, 0], False)])
+def test_a_peer_that_does_not_train_for_three_rounds_says_so(trained, is_idle):
+    notices = Notices(0, f=1)
+    sent = [notices.update({}, [1], has_trained) for has_trained in trained]
+    assert sent[-1] == ({1: Notice(is_idle=True)} if is_idle else {})
+    assert (0 in notices.add_findings({})["unusual"]) == is_idle

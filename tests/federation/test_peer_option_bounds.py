@@ -117,3 +117,13 @@ def test_keys_must_trust_each_other_peer(tmp_path, monkeypatch):
 def test_a_rule_for_matrices_refuses_flat_vectors():
     with pytest.raises(FederationError, match="needs weight matrices"):
         check_single_layer(parse("direction_filter | median", f=1))
+
+
+@pytest.mark.parametrize(("value", "expected"), [([nan, 3.0], [1, 2]), ([inf, 3.0], [inf, 3]), ([nan], [nan])])
+def test_a_local_array_with_nan_gets_its_last_finite_values(value, expected):
+    model = add_array(torch.tensor([1.0, 2]))
+    module = ModuleState(model, ["extra"])
+    assert module.repair_local() == []
+    model.extra = torch.tensor(value)
+    assert module.repair_local() == ["extra"] * (expected == [1, 2])
+    assert model.extra.tolist() == pytest.approx(expected, nan_ok=True)

@@ -12,7 +12,7 @@ from byzflow.errors import FederationError, RowsError
 from byzflow.registry.spec import parse
 from byzflow_flower import ClientLoss, Robust
 from byzflow_flower.arrays.sent_model import SentModel
-from byzflow_flower.robust import handover
+from byzflow_flower.robust import handover, parts
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.differences import ReplyReader
 from byzflow_flower.robust.handover import Handover, StepFailed
@@ -263,3 +263,11 @@ def test_a_validator_that_fails_leaves_the_others_to_validate(fault):
     assert "no loss from node 100," in validators.problem
     assert (100 in validators.absent) == (fault == "excluded later")
     validators.wait_for_nodes(make_grid(1), is_resumed=True)
+
+
+def test_the_distances_of_a_large_model_are_estimated_from_spans_of_all_arrays(monkeypatch):
+    monkeypatch.setattr(parts, "SPAN_WIDTH", 2)
+    sent = SentModel.from_record(to_record({"a": np.zeros(199), "b": np.zeros(201)}))
+    models = [{name: array + shift for name, array in sent.arrays.items()} for shift in (1, 3)]
+    distances = parts._estimate_distances(sent.view_updates(models, ["a", "b"]), sent.arrays)
+    assert distances.tolist() == pytest.approx([20, 60])

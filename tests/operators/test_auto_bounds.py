@@ -114,6 +114,7 @@ LONG_UPDATES = {
         ("unrelated", 1.51, {}, (False, 0, 1)),
         ("usual", 50, {"has_raised": 1, "usual_norm": 60}, (True, 60, 1)),
         ("usual", 50.1, {"has_raised": 1}, (False, 0, 1)),
+        ("usual", 50.1, {}, (False, 0, 1)),
         ("more steps", 50, {"peak_median": 3}, (True, 50, 3)),
         ("more steps", 50.1, {}, (True, 50.1, 50.1)),
         ("more steps", 10, {"has_raised": 1}, (False, 0, 1)),

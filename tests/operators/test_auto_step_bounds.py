@@ -17,7 +17,7 @@ from byzflow_aggregators.auto.drift import compute_drift_factors
 from byzflow_aggregators.auto.groups import iterate_groups
 from byzflow_aggregators.auto.monitored_mean import MonitoredMean
 from byzflow_aggregators.auto.sampled_rounds import Population, drop_most_harmful
-from byzflow_aggregators.auto.screened_mean import ScreenedMean, damp_drivers
+from byzflow_aggregators.auto.screened_mean import ScreenedMean, damp_drivers, limit_outliers
 from byzflow_aggregators.auto.validation import Effects
 
 USUAL = 3 * np.eye(1, 400) + 4 * np.eye(7, 400, 1)  # each has the norm 5
@@ -122,6 +122,24 @@ def test_the_weights_do_not_depend_on_the_scale_of_the_updates(scale):
     assert np.allclose(ScreenedMean(2).explain(scale * rows, sample_seed=0).weights, weights)
 
 
+def test_a_trusted_update_counts_whole_however_far_it_is():
+    rows = np.vstack([-99 * USUAL[:1], USUAL[1:]])
+    assert np.allclose(ScreenedMean(2)(rows, trusted=np.arange(7) == 0), rows.mean(0))
+
+
+@pytest.mark.parametrize("rule", [ScreenedMean(0), ScreenedMean(2), MonitoredMean(2)], ids=str)
+def test_an_update_with_nan_that_is_kept_gets_no_weight(rule):
+    result = rule.explain(np.vstack([np.nan * USUAL[:1], USUAL[1:]]), nonfinite="keep")
+    assert result.weights[0] == 0
+    assert np.allclose(result.value, USUAL[1:].mean(0))
+
+
+@pytest.mark.parametrize(("distance", "factor"), [(2.4, 1), (4.8, 1 / 16)])
+def test_an_update_within_three_fifths_of_the_usual_norm_is_no_outlier(distance, factor):
+    screening = SimpleNamespace(sample=np.array([[4, distance], [4, 0], [4, 0]]), agreements=np.array([0, 1, 1]))
+    assert limit_outliers(screening, 1, None) == pytest.approx([factor, 1, 1])
+
+
 def test_without_f_the_screened_mean_is_the_mean():
     rows = np.vstack([99 * UNRELATED[:1], USUAL[1:]])
     assert np.allclose(ScreenedMean(0)(rows, declared_sizes=MOST_DATA), np.average(rows, 0, MOST_DATA))
@@ -143,6 +161,11 @@ def test_a_group_has_two_members_and_at_most_half_of_the_senders(n, members, is_
     sample = generator.normal(size=(n, 200))
     sample[:members] = 3 * sample[0] + 0.01 * sample[:members]
     assert (list(range(members)) in map(sorted, iterate_groups(sample, generator))) == is_found
+
+
+def test_senders_that_are_a_little_more_alike_than_the_others_are_no_group():
+    generator = np.random.default_rng(0)
+    assert [list(iterate_groups(generator.normal(size=(n, 6)), generator)) for n in (1, 40)] == [[], []]
 
 
 @pytest.mark.parametrize(
