@@ -96,3 +96,18 @@ def test_a_gross_fault_is_named_before_a_bias(length, places, reason):
     entry = np.zeros(length, np.float32)
     entry[places] = 1
     assert BiasTest.describe_exclusion(entry) == reason
+
+
+@pytest.mark.parametrize(("persistence", "repeats"), [(2, 1), (2.25, 1.5)])
+def test_steps_count_as_dependent_above_a_persistence_of_two(persistence, repeats):
+    test = make_test(3)
+    test._persistence[:] = persistence
+    assert test.estimate_repeats() == repeats
+
+
+@pytest.mark.parametrize(("is_faulty", "excluded"), [(False, [0]), (True, [])])
+def test_the_first_of_equal_senders_is_excluded_unless_a_gross_fault_needs_the_place(is_faulty, excluded):
+    test = make_test(3)
+    test._add_sketches = lambda *arguments: np.array([True, True, False])
+    test.history.excluded_steps[0] = is_faulty
+    assert np.flatnonzero(add_step(test, np.eye(3)).excluded_steps).tolist() == excluded

@@ -48,10 +48,10 @@ class MonitoredMeanReference:
         return np.clip([np.log2(ratios / 1.5), oppositions / usual, 2 - 10 * sizes / usual], 0, 1)
 
     def exclude_senders(self, scores):
-        repeats = 1 if self.bias is None else max(1, self.bias.persistence / 1.5)
         gains = np.zeros((3, self.n))
         for symptom, likelihoods in enumerate(np.exp(3 * scores)):
-            gains[symptom, : len(likelihoods)] = np.log(likelihoods / likelihoods.mean()) / repeats - 0.05
+            log_ratios = np.log(likelihoods / likelihoods.mean())
+            gains[symptom, : len(log_ratios)] = self.bias.discount(log_ratios) if self.bias else log_ratios - 0.05
         surplus = np.maximum(self.evidence - self.threshold, 0)
         self.evidence = np.maximum(self.evidence - 0.1 * surplus + gains, 0)
         is_confirmed = ((gains > 0) & (self.evidence > self.threshold)).any(0)

@@ -60,4 +60,4 @@ def test_each_step_equals_the_reference(case, n, f, votes, steps, detect_bias):
                 assert np.allclose(getattr(bias, f"_{name}"), getattr(reference.bias, name), 1e-3, 1e-3), (step, name)
     assert reference.steps.any()
     assert case != "bias" or reference.bias.steps.any()
-    assert case != "repeated batches" or reference.bias.persistence > 1.5
+    assert case != "repeated batches" or reference.bias.persistence > 2

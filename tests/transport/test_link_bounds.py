@@ -1,6 +1,7 @@
 """What one peer may take of a link or a hub: memory, time, connections and lines of the log."""
 
 import asyncio
+import os
 import socket
 import ssl
 from functools import partial
@@ -9,7 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from byzflow.errors import ActorError, ArgumentError, LinkClosed, WireError
+from byzflow.errors import ActorError, LinkClosed, WireError
 from byzflow.transport import arena, handshake, hub, memory_link, quota, socket_link
 from byzflow.transport.buffers import MIN_POOLED_BYTES, BufferPool
 from byzflow.transport.keys import Keys
@@ -291,24 +292,38 @@ def test_a_stream_link_reads_at_most_eight_frames_ahead_and_ends_for_both_direct
 
 
 @pytest.mark.skipif(not hasattr(socket, "AF_PACKET"), reason="only Linux has the sockets of this link")
-def test_a_process_link_moves_long_values_to_shared_memory_and_limits_their_arrays(monkeypatch):
-    monkeypatch.setattr(memory_link, "MAX_MESSAGE_BYTES", 16 * memory_link.SPAN.size)
-    arrays = list(np.ones((16, 2048)))
+def test_a_process_link_moves_what_exceeds_a_message_to_shared_memory(monkeypatch):
+    monkeypatch.setattr(memory_link, "MAX_MESSAGE_BYTES", 256)
 
     async def run():
         sockets = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         sender, receiver = (memory_link.ProcessLink(end, "peer") for end in sockets)
         try:
-            for value in ("x" * 1000, arrays[:15]):  # the pickle takes one place
+            for value, is_shared in (("x", False), ("x" * 1000, True), (list(np.ones((16, 2048))), True)):
                 await sender.send(Frame("a", 1, value))
                 np.testing.assert_equal((await receiver.recv()).body, value)
-            with pytest.raises(ArgumentError, match="limit: 16"):
-                await sender.send(Frame("a", 1, arrays))
+                assert bool(receiver.bytes_in) == is_shared
         finally:
             await sender.close()
             await receiver.close()
 
     asyncio.run(run())
+
+
+def test_a_receiver_keeps_a_limited_number_of_large_values_in_their_slots(monkeypatch):
+    monkeypatch.setattr(arena, "MAX_LEASED_SLOTS", 2)
+    memory = arena.Arena()
+    freed = []
+    views = []
+    mirror = arena.Mirror(freed.append)
+    for size in [arena.MIN_LEASED_BYTES - 1] + [arena.MIN_LEASED_BYTES] * 3:
+        slot, _ = memory.copy_to_slot([memoryview(bytes(size))])
+        mirror.map_slot(slot.number, os.dup(slot.fd))
+        views += mirror.get_views(slot.number, [(0, size)])
+    memory.close()
+    assert freed == [1, 4]
+    views.clear()
+    assert sorted(freed) == [1, 2, 3, 4]
 
 
 def test_an_arena_keeps_free_slots_up_to_its_limit(monkeypatch):
