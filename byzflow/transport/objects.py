@@ -57,11 +57,9 @@ class _CodePickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 class _Pickler(_CodePickler):
-    """A pickler that also sends tensors as buffers, and errors with their traceback and cause."""
+    """A pickler that also sends tensors as buffers."""
 
     def reducer_override(self, value: Any) -> Any:
-        if isinstance(value, BaseException):
-            return _reduce_error(value)
         is_dense = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout == torch.strided
         if is_dense and not value.is_meta and not value.is_quantized and not value.is_complex() and not value.is_nested:
             if value.device.type != "cpu":
@@ -74,8 +72,13 @@ class _Pickler(_CodePickler):
         return super().reducer_override(value)
 
 
+class _ErrorPickler(_Pickler):
+    def reducer_override(self, value: Any) -> Any:
+        return _reduce_error(value) if isinstance(value, BaseException) else super().reducer_override(value)
+
+
 def _reduce_error(error: BaseException) -> tuple[Any, ...]:
-    """Pickle an error as its class wants, or else without its constructor and the attributes that cannot be sent."""
+    """Pickle a raised error with its traceback and cause. Leave out a constructor or attributes that would fail."""
     summary = error_to_wire(error)
     twin = None
     with suppress(Exception):
@@ -90,13 +93,14 @@ def _reduce_error(error: BaseException) -> tuple[Any, ...]:
     frames = [(frame.f_code.co_filename, frame.f_code.co_name, line) for frame, line in walk_tb(error.__traceback__)]
     link = "__cause__" if error.__suppress_context__ else "__context__"
     earlier = getattr(error, link)
-    chain = None if earlier is None else (link, _try_pickle(earlier, pickle_whole), error_to_wire(earlier))
+    chain = None if earlier is None else (link, _try_pickle(earlier, _ErrorPickler), error_to_wire(earlier))
     return function, arguments, (state, frames, chain), None, None, _restore_error
 
 
-def _try_pickle(value: Any, dump: Any = cloudpickle.dumps) -> bytes:
-    with suppress(Exception):
-        return bytes(dump(value))
+def _try_pickle(value: Any, pickler: Any = _Pickler) -> bytes:
+    with suppress(Exception), io.BytesIO() as stream:
+        pickler(stream, 5).dump(value)
+        return stream.getvalue()
     return b""
 
 
@@ -154,8 +158,9 @@ def pickle_frame(frame: Frame) -> tuple[bytes, list[memoryview]]:
     label = pickle.dumps((frame.kind, frame.number))
     stream = io.BytesIO()
     stream.write(bytes([len(label)]) + label)
+    pickler = _ErrorPickler if frame.kind == "error" else _Pickler
     try:
-        _Pickler(stream, protocol=5, buffer_callback=is_in_band).dump(frame.body)
+        pickler(stream, protocol=5, buffer_callback=is_in_band).dump(frame.body)
     except (Exception, SystemExit) as error:  # an object's own __reduce__ may raise anything
         raise ArgumentError(f"this cannot be sent to another process: {format_error(error)}") from None
     return stream.getvalue(), buffers
