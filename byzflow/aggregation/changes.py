@@ -153,7 +153,9 @@ def find_repeats(states: Sequence[SenderState], models: Sequence[Floats], rows: 
 
 def track_loss(state: SenderState, loss: float, ratio: float, first_loss: float) -> None:
     """Update whether a sender's reported loss has jumped. `ratio` is relative to the median, and must be unusual."""
-    if 0 < loss < math.inf:
+    if -math.inf < loss <= 0:
+        state[_name_stored_keys(LOSS.name)["has_jump"]] = False
+    elif 0 < loss < math.inf:
         state["has small loss"] = loss <= MIN_SHARE_OF_FIRST_LOSS * first_loss
         track_level(state, LOSS, loss, ratio)
 

@@ -57,6 +57,8 @@ DOUBTED_WORK = 6.0  # what a larger claim explains
 EXTREME_RATIO = 10.0
 # With a squared error, an honest site reaches this at about 100 times the median level.
 EXTREME_LOSS_RATIO = 1e4
+# The least median of signed losses, in their median deviations. A jump then needs 1.5 times as many.
+MIN_LOSS_SPREADS = 6.0
 # Above these cosines with the others' sum, its size explains why a sender differs from the typical one.
 MIN_LARGE_SUPPORT = -0.1
 MIN_SMALL_SUPPORT = 0.5
@@ -121,6 +123,7 @@ class _Update:
     """Whether the sender has begun opposed to the others, or has once turned against its own direction."""
     is_trusted: bool = False
     has_extreme_loss: bool = False
+    has_signed_loss: bool = False
     is_damped: bool = False
     is_repeat: bool = False
     is_harmless: bool = False
@@ -214,6 +217,7 @@ def judge_updates(
     if comparison is None:
         return {}
     peak_norm = max(common.get("peak norm", 0.0), comparison.median_norm)
+    losses, loss_spread = _shift_losses(losses, common.get("loss spread"))
     first_loss = common.get("first loss") or _find_median(losses)
     updates = _list_updates(comparison, sizes, _compare_losses(losses, first_loss))
     do_most_agree = median(comparison.cosines) > MIN_PROGRESS_COSINE
@@ -222,6 +226,7 @@ def judge_updates(
     for update, is_repeat in zip(updates, repeats, strict=True):
         update.has_progress = has_progress
         update.is_repeat = is_repeat and not do_most_agree and update.length / update.work <= MAX_LENGTH
+        update.has_signed_loss = loss_spread is not None
     if median_loss := _find_median(losses):
         for state, update, loss in zip(states, updates, losses, strict=True):
             usual_loss = max(median_loss, first_loss)  # the others may reach 0
@@ -259,6 +264,8 @@ def judge_updates(
     after[ALL_SENDERS] = {"progress": comparison.progress, "peak norm": peak_norm, "first loss": first_loss}
     after[ALL_SENDERS]["has progress"] = has_progress
     after[ALL_SENDERS]["agreement"] = best_agreement
+    if loss_spread is not None:
+        after[ALL_SENDERS]["loss spread"] = loss_spread
     return after
 
 
@@ -312,6 +319,21 @@ def _find_median(claims: Sequence[float]) -> float:
 def _compare_claim(claim: float, median_claim: float) -> float:
     """Return a claim relative to the median, as a finite number; 1 for an invalid claim."""
     return min(claim / median_claim, MAX_MAGNITUDE) if claim > 0 else 1.0
+
+
+def _shift_losses(losses: Sequence[float], spread: float | None) -> tuple[Sequence[float], float | None]:
+    """Return losses whose ratios have a meaning, and the recent mean of their median deviation.
+
+    That `spread` is None until a loss is negative, as with Dice. From then on, a median near 0 is chance.
+    """
+    finite = [loss for loss in losses if abs(loss) < MAX_MAGNITUDE]
+    if 2 * len(finite) <= len(losses) or (spread is None and min(finite) >= 0):
+        return losses, spread
+    middle = median_low(finite)
+    deviation = median(abs(loss - middle) for loss in finite)
+    spread = deviation if spread is None else add_to_mean(spread, deviation)
+    shifted_middle = max(abs(middle), MIN_LOSS_SPREADS * spread)
+    return [loss - middle + shifted_middle for loss in losses], spread
 
 
 def _compare_losses(losses: Sequence[float], first_loss: float) -> list[float]:
@@ -522,7 +544,7 @@ def _describe_unusual(state: Mapping[str, Any], update: _Update, exclusion: Evid
         return "", ""
     if update.may_differ_in_prevalence:
         return PREVALENCE, DISAGREES
-    if state["loss"] > MIN_UNUSUAL_RATIO:
+    if state["loss"] > MIN_UNUSUAL_RATIO and not update.has_signed_loss:
         ratio = _choose_shown_ratio(state["loss"], update.loss)
         return (
             Source.OTHER,

@@ -118,3 +118,26 @@ def test_any_rounds_leave_a_finite_state_and_the_earlier_one_unchanged(rounds, c
         np.testing.assert_equal(dict(before), dict(saved))
     values = [value for entry in state.values() for value in entry.values() if not isinstance(value, str)]
     assert all(np.isfinite(value).all() for value in values)
+
+
+@pytest.mark.sweep(quick=2)
+@pytest.mark.parametrize("offset", [0, -0.1, 0.1, 0.2, -1, 1])
+def test_only_a_real_jump_counts_in_a_loss_near_zero(offset):
+    noise = 0.08 * np.random.default_rng(1).normal(size=(30, N))
+
+    def report_losses(jump, number):
+        losses = offset + 0.1 - 0.01 * number + noise[number]
+        losses[0] += jump * (number >= ONSET)
+        return {"losses": losses.tolist()}
+
+    assert not any(list_suspects_per_round(claim=lambda number: report_losses(0, number)))
+    assert list_suspects_per_round(claim=lambda number: report_losses(4, number))[-1] == {
+        0: SENTENCES[Source.LOSS_JUMP]
+    }
+
+
+def test_a_jump_ends_when_the_loss_turns_negative():
+    def report_losses(number):
+        return {"losses": [{ONSET: 9.0}.get(number, 1.0 if number < ONSET else -1.0)] + [1.0] * (N - 1)}
+
+    assert not any(list_suspects_per_round(claim=report_losses))
