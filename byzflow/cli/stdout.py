@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from functools import wraps
+from pathlib import Path
 from typing import Any
 
 import click
@@ -16,6 +17,7 @@ from byzflow.common.terminal import CleanStream
 
 Command = Callable[..., Any]
 STDOUT_FD, STDERR_FD = 1, 2
+COMMAND_FILES = "byzflow", "byzflow/__main__.py", "byzflow.exe/__main__.py"
 _reserved_streams: list[Any] = []
 _has_diverted = False
 
@@ -59,8 +61,9 @@ def print_result(result: str | bytes, nl: bool = True) -> None:
 
 
 def divert_exit_output() -> None:
-    """Keep exit handlers, and the buffers of C libraries, from appending to the data that this process has printed."""
-    if _has_diverted:
+    """Keep exit handlers, and the buffers of C libraries, from appending to the data that the command has printed."""
+    program = Path(getattr(sys.modules["__main__"], "__file__", None) or "")
+    if _has_diverted and any(map(program.match, COMMAND_FILES)):  # a script that calls `main` may print more
         atexit.register(os.dup2, STDERR_FD, STDOUT_FD)  # the last handler runs first
 
 

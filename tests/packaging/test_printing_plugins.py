@@ -1,11 +1,13 @@
 """A command that prints data prints nothing else, in whichever way a plugin writes to standard output."""
 
 import json
+from pathlib import Path
 
 import pytest
 
-from tests.packaging.installed_commands import run_byzflow
+from tests.packaging.installed_commands import run_byzflow, run_command
 from tests.packaging.temporary_plugins import install_plugin, make_plugin_source
+from tests.preloaded import preloaded_python
 from tests.tiers import weekly_case
 
 pytestmark = pytest.mark.slow
@@ -68,3 +70,11 @@ def test_json_is_all_that_a_command_prints(tmp_path, command):
 def test_a_sweep_and_its_report_print_only_their_data(tmp_path):
     assert json.loads(run_beside_plugin(tmp_path, "sweep sweep.toml --json --on process: --jobs 1"))
     assert "noise" not in run_beside_plugin(tmp_path, "report sweep.toml --format bib")
+
+
+def test_a_script_keeps_its_output_after_a_command():
+    script = (
+        "import atexit, byzflow.cli\natexit.register(print, 'last')\ntry: byzflow.cli.main()\nfinally: print('own')"
+    )
+    result = run_command(preloaded_python(), "-c", script, "list", "keys", "--json", path=Path())
+    assert result.stdout.split()[-2:] == ["own", "last"]
