@@ -8,11 +8,12 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Iterable
+from copy import copy
 from functools import partial
 from importlib import import_module
 from typing import Any
 
-from flwr.app import Message
+from flwr.app import ArrayRecord, Message
 from flwr.serverapp.strategy import FedAvg, Strategy
 
 from byzflow.common.private_names import PrivateNames, check_private_names
@@ -22,13 +23,16 @@ STRATEGY_NAMES = (
     PrivateNames("flwr.serverapp.strategy:FedAvg", "_check_and_log_replies"),
     PrivateNames("flwr.serverapp.strategy:DifferentialPrivacyServerSideFixedClipping", NOISE_STEP, since=(1, 41)),
 )
+HTTP_GRID = "flwr.superlink.grid.http_grid"
 GRID_NAMES = (
     PrivateNames("flwr.app:Metadata", "_message_id _run_id _src_node_id"),
-    PrivateNames("flwr.superlink.grid.http_grid", "pull_objects", since=(1, 41), is_optional=True),
+    PrivateNames("flwr.app:Array", "_chunks", since=(1, 41)),
+    PrivateNames(HTTP_GRID, "pull_objects PullAppMessagesRequest", since=(1, 41), is_optional=True),
+    PrivateNames(f"{HTTP_GRID}:HttpGrid", "_runtime_client _client", since=(1, 41), is_optional=True),
     PrivateNames("flwr.supercore.run:Run", "create_empty", since=(1, 41)),
     PrivateNames("flwr.supercore.task_identity:TaskIdentity.__class__", "node_id run_id task_id", since=(1, 41)),
 )
-DEPLOYMENT_GRIDS = ("flwr.superlink.grid.http_grid", "flwr.superlink.grid.grpc_grid", "flwr.server.grid.grpc_grid")
+DEPLOYMENT_GRIDS = (HTTP_GRID, "flwr.superlink.grid.grpc_grid", "flwr.server.grid.grpc_grid")
 PRIVATE_NAMES = STRATEGY_NAMES + GRID_NAMES
 
 CHECK_REPLIES_STEP = "_check_and_log_replies"
@@ -97,6 +101,32 @@ def wrap_object_pulls(wrapper: Callable[..., Any]) -> None:
         names = getattr(sys.modules.get(name), "__dict__", {})
         if "pull_objects" in names and not isinstance(names["pull_objects"], partial):
             names["pull_objects"] = partial(wrapper, names["pull_objects"])
+
+
+def list_arrivals(pull: Any, ids: list[str]) -> dict[str, Callable[[list[str]], Iterable[Message]]] | None:
+    """Ask a SuperLink for many replies in one request, and return a pull for each one that has begun to arrive.
+
+    Flower's own pull would wait for the arrays of all. The result is None unless `pull` is that of its HTTP grid.
+    """
+    module: Any = sys.modules.get(HTTP_GRID)
+    if module is None or getattr(pull, "__func__", None) is not module.HttpGrid.pull_messages:
+        return None
+    client = pull.__self__._runtime_client
+    response = client.PullMessages(module.PullAppMessagesRequest(message_ids=ids))
+    pulls = {}
+    for message, tree in zip(response.messages_list, response.message_object_trees, strict=True):
+        single = type(response)(messages_list=[message], message_object_trees=[tree])
+        grid = copy(pull.__self__)
+        grid._client = copy(client)
+        grid._client.PullMessages = lambda request, single=single: single
+        pulls[message.metadata.reply_to_message_id] = partial(module.HttpGrid.pull_messages, grid)
+    return pulls
+
+
+def drop_array_caches(records: Iterable[ArrayRecord]) -> None:
+    """A deployment's grid leaves memoryviews in the arrays that it sends. Those cannot be pickled or copied."""
+    for array in (array for record in records for array in record.values()):
+        vars(array).pop("_chunks", None)
 
 
 def stamp_message(message: Message, message_id: str) -> None:

@@ -6,13 +6,16 @@ import socketserver
 import threading
 from contextlib import ExitStack, closing, suppress
 from importlib.metadata import version
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from flwr.app import Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from benchmarks.accuracy.clock_grid import ClockGrid
 from byzflow_flower import Robust
+from byzflow_flower.internals import create_empty_run, set_server_identity, stamp_message
 from byzflow_flower.robust import downloads
 from examples.flower_deployment import deploy
 from tests.flower.timed_runs import TIMEOUT_S, count_updates, make_clock_grid, run_on_clock
@@ -52,7 +55,7 @@ def evaluate(message, context):
     return Message(RecordDict({"metrics": MetricRecord({"num-examples": 10})}), reply_to=message)
 """
 SERVER = f"""
-import json, pathlib, threading, time
+import copy, json, pathlib, pickle, threading, time
 import numpy as np
 from flwr.app import ArrayRecord
 from flwr.serverapp import ServerApp
@@ -84,7 +87,8 @@ def main(grid, context):
         evaluate_fn=lambda *_: seen.append([time.time(), len(set(threading.enumerate()) - before)]),
     )
     left = [thread.name for thread in set(threading.enumerate()) - before]
-    result = dict(waits=waits, left=left, threads=seen[-1][1], ending=time.time() - seen[-1][0])
+    copies = [len(other.audit) for other in (copy.deepcopy(strategy), pickle.loads(pickle.dumps(strategy)))]
+    result = dict(copies=copies, waits=waits, left=left, threads=seen[-1][1], ending=time.time() - seen[-1][0])
     pathlib.Path(context.run_config["folder"], "result.json").write_text(json.dumps(result))
 """
 
@@ -184,6 +188,99 @@ def test_closing_ends_the_threads_in_which_flower_waits_for_arrays():
     assert set(threading.enumerate()) <= before
 
 
+@pytest.mark.medium
+@pytest.mark.skipif(FLOWER_VERSION < (1, 41), reason="it uses the modules of flwr 1.41")
+def test_a_superlink_is_asked_for_all_replies_at_once_and_uploads_block_none():
+    from flwr.common.serde import message_to_proto
+    from flwr.proto.message_pb2 import PullObjectResponse
+    from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects, get_object_tree
+    from flwr.superlink.grid import http_grid
+
+    set_server_identity()
+    replies, objects, polls = {}, {}, []
+    for node in range(2, 42):
+        request = Message(RecordDict(), node, "train")
+        stamp_message(request, str(node))
+        reply = replies[str(node)] = Message(RecordDict({"metrics": MetricRecord({"node": node})}), reply_to=request)
+        stamp_message(reply, reply.object_id)
+        if node >= 10:  # the others are still uploading
+            objects |= {key: part.deflate() for key, part in get_all_nested_objects(reply).items()}
+
+    def pull_messages(request):
+        polls.append(len(request.message_ids))
+        ready = [replies.pop(key) for key in request.message_ids if key in replies]
+        trees = map(get_object_tree, ready)
+        return http_grid.PullAppMessagesResponse(messages_list=map(message_to_proto, ready), message_object_trees=trees)
+
+    def pull_object(request):
+        content = objects.get(request.object_id)
+        return PullObjectResponse(object_found=True, object_available=bool(content), object_content=content)
+
+    grid = http_grid.HttpGrid(token="none")
+    grid.set_run(create_empty_run(1))
+    grid._client = SimpleNamespace(PullMessages=pull_messages, PullObject=pull_object, ConfirmMessageReceived=id)
+    pulls = downloads.Downloads(grid)
+    owed = {str(node) for node in range(2, 202)}
+    with mock.patch.multiple(downloads, PATIENCE_S=0.01, CANCEL_TIMEOUT_S=600):
+        while len(owed) > 200 - 32:
+            arrived = pulls.pull_replies(grid.pull_messages, [[key] for key in sorted(owed, key=int)])
+            owed -= {reply.metadata.reply_to_message_id for reply in arrived}
+        assert pulls.close() == [str(node) for node in range(2, 10)]
+    assert polls[0] == 200
+    assert min(polls) >= 160
+
+
+@pytest.mark.medium
+@pytest.mark.usefixtures("join_pulls")
+def test_a_link_that_keeps_answering_gets_few_pulls_at_once():
+    pulls = downloads.Downloads()
+    link = threading.Semaphore(0)
+    threads = set()
+
+    def pull_messages(ids):
+        threads.add(threading.current_thread())
+        link.acquire()
+        return []
+
+    def serve_two_pulls(is_done, timeout):
+        """It stands for a wait that ends by its timeout."""
+        goal = min(sum(download.is_done for download in pulls._downloads) + 2, 60)
+        link.release(2)
+        while sum(download.is_done for download in pulls._downloads) < goal:
+            pulls._changed.wait(0.001)
+
+    with mock.patch.object(pulls._changed, "wait_for", serve_two_pulls):
+        pulls.pull_replies(pull_messages, [[str(node)] for node in range(60)])
+    link.release(60)
+    assert len(threads) <= downloads.MAX_PULLS
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("expires_on_its_way", [False, True])
+def test_a_message_that_expires_while_its_node_is_busy_leaves_that_node_missing(expires_on_its_way):
+    class ExpiringGrid(ClockGrid):
+        def push_messages(self, messages):
+            if any(message.metadata.dst_node_id == 10 and self.sent for message in messages):
+                assert expires_on_its_way
+                messages[0].metadata.ttl = 1e-9
+                raise ConnectionError("status 500")
+            return super().push_messages(messages)
+
+    class Expiring(FedAvg):
+        def configure_evaluate(self, *arguments):
+            messages = list(super().configure_evaluate(*arguments))
+            for message in messages:
+                if message.metadata.dst_node_id == 10 and not expires_on_its_way:
+                    message.metadata.ttl = 1e-9
+            return messages
+
+    strategy = Robust(Expiring(), grace=4)
+    grid = make_clock_grid({10: 40, 11: lambda step, now: 60 if step == "evaluate" else 10}, kind=ExpiringGrid)
+    run_on_clock(strategy, grid, 1)
+    assert [entry.node_id for entry in strategy.evaluate_audit[0].rejected] == [10]
+    assert grid.now < TIMEOUT_S
+
+
 class ThrottlingProxy(socketserver.ThreadingTCPServer):
     """Forwards connections to a port of this machine. What a connection sends beyond its first bytes goes slowly."""
 
@@ -250,3 +347,4 @@ def test_a_superlink_with_a_throttled_and_a_killed_node(tmp_path):
     assert max(seconds for _, seconds in result["waits"]) < 2 * GRACE_S
     assert result["threads"] > 0  # an upload was still arriving in the last round
     assert result["left"] == []
+    assert result["copies"] == [2, 2]

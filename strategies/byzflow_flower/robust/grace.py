@@ -20,6 +20,7 @@ from byzflow_flower.robust.privacy import find_privacy_wrappers
 from byzflow_flower.robust.stragglers import (
     Step,
     Stragglers,
+    has_expired,
     intercept_method,
     is_local_grid,
     overrides_sending,
@@ -141,10 +142,11 @@ class Grace:
                 ready = [message for message in unsent if message.metadata.dst_node_id not in busy]
                 unsent = [message for message in unsent if message.metadata.dst_node_id in busy]
                 step.pushed_ids.update(stragglers.push_requests(step.name, ready))
+            unsent = [message for message in unsent if not has_expired(message)]
             is_waiting = not step.pushed_ids.isdisjoint(stragglers.requests)
             if seconds >= end or not (unsent or is_waiting):
                 break
-            pause = len(stragglers.requests) / MAX_PULLS_PER_S  # each node has its own call
+            pause = stragglers.downloads.calls / MAX_PULLS_PER_S
             time.sleep(min(max(pause, POLL_SECONDS), MAX_POLL_S))
             seconds = time.monotonic() - started
         if quorum_s is not None:

@@ -13,6 +13,7 @@ from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.reputation import Reputation
 from byzflow_flower.audit.trail import AuditTrail
+from byzflow_flower.internals import drop_array_caches
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.client_loss import Validators
 from byzflow_flower.robust.grace import Grace
@@ -76,6 +77,8 @@ def pack_run(run: RobustRun) -> Plain:
     session = run.aggregator
     trail = run.trail
     plain = dict.fromkeys(["sizes", "noise", "server loss", "client loss", "grace", "sent"])
+    sent = [record for message in run.nodes.requests for record in message.content.array_records.values()]
+    drop_array_caches([session.model.record, *sent])
     for name, kind in SIZES.items():
         if type(run.nodes.sizes) is kind:
             plain["sizes"] = name

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from functools import partial
 from logging import getLogger
 from numbers import Real
@@ -73,6 +74,10 @@ def unwrap_grid(grid: Any) -> Any:
     return grid
 
 
+def has_expired(message: Message) -> bool:
+    return message.metadata.created_at + message.metadata.ttl <= datetime.now(UTC).timestamp()
+
+
 def is_local_grid(grid: Any) -> bool:
     """Return whether this is a `LocalGrid`, which waits for each client as it sends, and keeps no late reply."""
     return hasattr(grid, "_deliver_to_workers") or choose_patience(grid) == 0
@@ -119,7 +124,7 @@ class Stragglers:
         self.step: Step | None = None
         self.requests: dict[str, Request] = {}  # by message id
         self._grid: Any = None
-        self._downloads = Downloads()
+        self.downloads = Downloads()
         self._hung: dict[str, set[int]] = {step: set() for step in STEPS}  # when the last such step began
         self._timeouts = self._make_counts()
         self._last_heard: dict[tuple[int, str], float] = {}  # by node and step
@@ -135,9 +140,9 @@ class Stragglers:
             return messages
         self._watch.close()
         if grid is not self._grid:
-            self._downloads.close()
+            self.downloads.close()
             self._grid = grid
-            self._downloads = Downloads(grid)
+            self.downloads = Downloads(grid)
             self._is_app_collecting = False
             self.requests.clear()
             self._timeouts = self._make_counts()
@@ -181,7 +186,7 @@ class Stragglers:
         """Stop watching the grid, and give up the replies that are still arriving."""
         self.watches_run = False
         self._end_step()
-        for message_id in self._downloads.close():
+        for message_id in self.downloads.close():
             self.requests.pop(message_id, None)
 
     def summarize(self) -> Basis:
@@ -210,8 +215,15 @@ class Stragglers:
         return busy
 
     def push_requests(self, step: str, messages: Sequence[Message]) -> list[str]:
+        """Return the ids of the messages that were sent. A SuperLink refuses an expired one, so its node is missing."""
         sent = time.monotonic()
-        ids = list(self._grid.push_messages(messages)) if messages else []
+        messages = [message for message in messages if not has_expired(message)]
+        try:
+            ids = list(self._grid.push_messages(messages)) if messages else []
+        except Exception:
+            if not any(map(has_expired, messages)):
+                raise
+            return []  # one has expired on its way
         if len(ids) != len(messages):  # Flower's simulation omits a refused message
             ids = [message.metadata.message_id for message in messages]
         for message_id, message in zip(ids, messages, strict=True):
@@ -226,8 +238,8 @@ class Stragglers:
             if message_id in ids:
                 ids_by_node.setdefault(request.node, []).append(message_id)
         polled = time.monotonic()
-        self._downloads.cancel_others(self.requests)
-        pulled = self._downloads.pull_replies(_get_own_pull(self._grid), ids_by_node.values())
+        self.downloads.cancel_others(self.requests)
+        pulled = self.downloads.pull_replies(_get_own_pull(self._grid), ids_by_node.values())
         by_id = {reply.metadata.reply_to_message_id: reply for reply in pulled}
         for message_id, request in list(self.requests.items()):  # in the order of sending
             if message_id in by_id:
