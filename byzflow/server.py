@@ -32,6 +32,7 @@ from byzflow.aggregation.state import as_checkpoint_error, decode_state, encode_
 from byzflow.aggregation.tolerance import DEFAULT_NUM_ROUNDS, Tolerance
 from byzflow.common import formats
 from byzflow.common.name_lists import join_names
+from byzflow.common.old_pickles import set_attributes
 from byzflow.common.output_files import prepare_rounds_file
 from byzflow.errors import ArgumentError, CheckpointError, RowsError, SpecError
 from byzflow.operators import Operator
@@ -206,8 +207,9 @@ class RobustServer:
         if rule.policy.rule:
             log.info("%s", describe_choice(self._describe_operator(), rule.policy))
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state, _has_written_report=False)  # the file may have grown since
+    def __setstate__(self, state: Any) -> None:
+        set_attributes(self, state)
+        self._has_written_report = False  # the file may have grown since
         self._runner = self._runner  # this converts an old pickle now
 
     @property
@@ -372,7 +374,8 @@ class RobustServer:
     def _restore_value(self, sent: SentUpdates, result: RoundResult, problem: str) -> Any:
         """Return the result in the form of one update. Raises RowsError if no round has shown that form."""
         if result.step is not None:
-            return sent.restore(result.step.value, result.statistics)
+            restore = self._runner.make_restore(sent, result, has_sizes=self._sizes is not None)
+            return sent.restore(result.step.value, result.statistics, restore)
         if self._structure and sent.start:
             return sent.restore_form(sent.start)
         if self._last_value is not None:

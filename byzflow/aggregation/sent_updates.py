@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from byzflow.aggregation.common_numbers import Restore
 from byzflow.aggregation.model_arrays import find_counters, is_floating
 from byzflow.aggregation.monitor import Observation
 from byzflow.aggregation.monitor_sample import sample_updates
@@ -145,12 +146,16 @@ class SentUpdates(RoundUpdates):
     def describe_fault(self, row: int) -> str:
         return _describe_non_finite(self.models[row])
 
-    def restore(self, weights: Arrays, statistics: Changes) -> Any:
+    def restore(self, weights: Arrays, statistics: Changes, restore_common: Restore | None = None) -> Any:
         """Return an aggregate of the weights with the buffers, in the form of one update; with `start`, the model."""
         arrays = (weights or make_zero_update(self._select_weights(self.models[0]))) | self._buffers
         for name, change in statistics.items():
             arrays[name] = _convert_array(np.asarray(change), self._buffers[name])
-        return self.restore_form(arrays | {name: _add_start(arrays[name], old) for name, old in self.start.items()})
+        arrays |= {name: _add_start(arrays[name], old) for name, old in self.start.items()}
+        for name, array in arrays.items():
+            if restore_common and self.origin.get(name) is self.start.get(name):  # else it is a constant with Inf
+                restore_common(name, array)
+        return self.restore_form(arrays)
 
     def restore_form(self, arrays: Arrays) -> Any:
         if isinstance(self.template, Tensor | np.ndarray):

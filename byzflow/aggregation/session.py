@@ -6,8 +6,11 @@ from collections.abc import Collection
 from logging import INFO, WARNING, getLogger
 from typing import Any
 
+from byzflow.aggregation.common_numbers import Restore, restore_equal
 from byzflow.aggregation.round_runner import RoundRunner, check_trusted
+from byzflow.aggregation.round_updates import RoundUpdates
 from byzflow.aggregation.server_loss import check_max_validated, check_server_loss
+from byzflow.aggregation.server_round import RoundResult
 from byzflow.aggregation.tolerance import Tolerance
 from byzflow.verdicts.hosts import Host
 
@@ -54,6 +57,22 @@ class ServerSession(RoundRunner):
         check_server_loss(self.operator, self.server_loss, has_pool=has_pool, option=self.host.loss_option)
         check_max_validated(self.operator, self.max_validated)
         check_trusted(self.operator, self.trusted, excluded)
+
+    def make_restore(self, updates: RoundUpdates, result: RoundResult, has_sizes: bool) -> Restore:
+        """Rejected and excluded senders do not count. One of more than f senders is honest."""
+        ignored = {*result.findings.excluded, *(updates.senders[row] for row in result.rejected)}
+        models = [model for node, model in zip(updates.senders, updates.models, strict=True) if node not in ignored]
+        # A named stage keeps its result, so it may only drop updates, or have lost the numbers by rounding.
+        only_filters = all(getattr(stage, "drops_rows", False) for stage in self.operator.parts[:-1])
+        is_auto = self.rule.policy.keeps_common_numbers and only_filters and not self.is_outvoted
+        only_rounds = self.operator.shift_invariant and not (has_sizes or result.step is None or result.step.votes)
+
+        def restore(name: Any, array: Any) -> None:
+            arrays = [model[name] for model in models if name in model]
+            if (is_auto or only_rounds) and len(arrays) > self.round_f and arrays[0].dtype == array.dtype:
+                restore_equal(array, arrays)
+
+        return restore
 
     def _needs_new_operator(self, f: int | None) -> bool:
         return self.rule.chooses_f and f != self.f

@@ -14,6 +14,7 @@ from torch import Tensor
 Array = TypeVar("Array", Tensor, NDArray[Any])
 # A block of float32 fits into a second-level cache.
 BLOCK_ELEMENTS = 1 << 17
+BITS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 FLOAT16_INF_BITS, FLOAT16_MINUS_INF_BITS = 0x7C00, 0xFC00  # larger patterns of the same sign are NaN
 
 
@@ -28,6 +29,11 @@ def is_finite(values: Tensor | NDArray[Any]) -> bool:
         return bool(positive < FLOAT16_INF_BITS and negative < FLOAT16_MINUS_INF_BITS)
     with np.errstate(over="ignore", invalid="ignore"):
         return bool(np.isfinite(values.sum())) or bool(np.isfinite(values).all())
+
+
+def view_bits(array: Tensor) -> Tensor:
+    """Return integers that are equal only for the same bits, so also for NaN, but not for 0.0 and -0.0."""
+    return array.view(BITS[array.itemsize])
 
 
 def compute_sum(values: Tensor) -> Tensor:

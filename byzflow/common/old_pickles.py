@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Mapping
+from types import MemberDescriptorType
 from typing import Any
 
 
@@ -25,6 +26,21 @@ def make_setstate(renamed: Mapping[str, str] | None = None, **added: Any) -> Cal
             object.__setattr__(instance, name, value)
 
     return set_state
+
+
+def get_attributes(instance: object) -> dict[str, Any]:
+    """Return the attributes of an object, with those that a subclass keeps in `__slots__`."""
+    state = object.__getstate__(instance)
+    return vars(instance) | (state[1] if isinstance(state, tuple) else {})
+
+
+def set_attributes(instance: object, state: Any) -> None:
+    """Restore the result of `get_attributes`, or of Python's own `__getstate__`. No property is called."""
+    for name, value in ((state[0] or {}) | state[1] if isinstance(state, tuple) else state).items():
+        if isinstance(getattr(type(instance), name, None), MemberDescriptorType):
+            object.__setattr__(instance, name, value)
+        else:
+            vars(instance)[name] = value
 
 
 class RemovedPart:

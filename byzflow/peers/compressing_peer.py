@@ -19,12 +19,12 @@ from typing import Any
 import torch
 
 from byzflow.actors.mailbox import Message
-from byzflow.common.numerics import is_finite
+from byzflow.common.numerics import is_finite, view_bits
 from byzflow.errors import NotWritten, WireError
 from byzflow.peers.compression import Change, Encoder, decode_change, is_change, measure_distance, store_state
 from byzflow.peers.loop_peer import FIRST, MIXED, LoopPeer, Offer
 from byzflow.peers.mixer import Received, Report
-from byzflow.peers.module_state import State, view_bits
+from byzflow.peers.module_state import State
 from byzflow.peers.network.messages import NodeId
 from byzflow.peers.network.protocol import Contract, check_digest
 

@@ -8,11 +8,11 @@ from logging import getLogger
 import torch
 from torch import Tensor
 
+from byzflow.aggregation.common_numbers import find_majority, restore_numbers
 from byzflow.aggregation.model_arrays import is_statistic
-from byzflow.common.numerics import is_finite
+from byzflow.common.numerics import is_finite, view_bits
 from byzflow.peers.catch_up import compute_median_state
-from byzflow.peers.common_numbers import find_majority, restore_numbers
-from byzflow.peers.module_state import ModuleState, State, view_bits
+from byzflow.peers.module_state import ModuleState, State
 from byzflow.peers.module_warnings import format_names
 
 log = getLogger("byzflow")

@@ -19,6 +19,7 @@ import torch
 from torch import nn
 
 from byzflow.common.numerics import is_finite
+from byzflow.common.old_pickles import set_attributes
 from byzflow.common.output_files import prepare_rounds_file
 from byzflow.errors import ActorError, ArgumentError, FederationError, ModelError, SpecError
 from byzflow.operators import Operator
@@ -48,6 +49,7 @@ class Host(NamedTuple):
     planned_mixes: int | None = None
     check_signal: Callable[[], None] | None = None
     """It may raise to end a wait for other peers."""
+    release: str = ""  # whose "auto" a resumed run keeps
 
 
 def set_host(peer: GossipPeer, host: Host) -> None:
@@ -165,8 +167,8 @@ class GossipPeer:
         self._thread: _NetworkThread | None = None
         self.finished = False
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
+    def __setstate__(self, state: Any) -> None:
+        set_attributes(self, state)
         if "_history" in state:  # of version 0.12
             self._options = MixOptions(f=self._f)
             self._log = PeerLog(reports=[vars(report) for report in state["_history"]])
@@ -177,7 +179,7 @@ class GossipPeer:
         self._module = ModuleState(self._model, self._local, names_local=self._options.validation_loss is not None)
         self._warnings = ModuleWarnings(self._model, self._module)
         self._warnings.check_unshared()
-        self._mixer = make_mixer(self._options, len(self._addresses))
+        self._mixer = make_mixer(self._options, len(self._addresses), self._loop_host.release)
         peer = self._make_peer()
         clips_large_peers = self._f > 0 and self._options.sizes is None and is_auto_alone(self._options.aggregator)
         is_gossip_rule = self._mixer.operator.starts_from_own
@@ -209,6 +211,21 @@ class GossipPeer:
             if self.finished:
                 log.warning("more than f=%d peers have finished, so further training here is discarded", self._f)
         self._module.load(peer.state)
+
+    def mark_start(self) -> None:
+        """Declare the present model to be the common start of the next round.
+
+        Call it after a step that all peers apply to the mixed model, such as DiLoCo's outer step. Otherwise each update
+        contains that step, which hides a faulty peer. A peer that joins gets this model.
+        """
+        if self._thread is None:
+            raise FederationError("mark_start() needs connected peers: call it inside `with GossipPeer(...) as peer:`")
+        if self.finished:
+            return
+        start = self._module.read()
+        if not is_finite(start.parameters):
+            raise ModelError("mark_start() needs finite parameters, got NaN or Inf: check your step after mix()")
+        self._thread.peer.state = start
 
     def __exit__(self, kind: type[BaseException] | None, *details: object) -> None:
         if self._thread is None:

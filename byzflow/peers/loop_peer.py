@@ -2,7 +2,7 @@
 
 Each peer sends one state a round to all others: FIRST in round 0, then TRAINED, and DONE once its loop has ended.
 The first round with more than f DONE is the last. All peers take the median of that round, and so end with one model.
-A peer that connects later gets MIXED, the result of the sender's last round.
+A peer that connects later gets MIXED, the model from which the sender's next round starts.
 """
 
 from __future__ import annotations

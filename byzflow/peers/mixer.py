@@ -10,6 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
+from byzflow.aggregation.common_numbers import restore_equal, restore_unchanged
 from byzflow.aggregation.model_arrays import is_statistic
 from byzflow.aggregation.participation import count_required_participants, resolve_aggregator
 from byzflow.aggregation.state_dicts import averages_statistics
@@ -20,11 +21,11 @@ from byzflow.errors import ArgumentError, RowsError, SpecError
 from byzflow.operators import Operator, takes_round_start
 from byzflow.peers.absences import Absences
 from byzflow.peers.catch_up import compute_median_buffers
-from byzflow.peers.common_numbers import restore_equal, restore_unchanged
 from byzflow.peers.module_state import ModuleState, State, compute_hash
 from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.peers.vector_aggregator import NORM_ALLOWANCES, VectorAggregator
 from byzflow.registry.auto import USE_AUTO, choose_policy, is_auto_alone, is_bare_auto, replace_auto
+from byzflow.registry.policies import Policy
 from byzflow.registry.spec import parse_aggregator
 from byzflow.server import RobustServer
 from byzflow.verdicts.hosts import PEER
@@ -36,7 +37,7 @@ Report = dict[str, Any]
 
 @dataclass(frozen=True)
 class Received:
-    """The input of a mix. `start` is the result of this peer's last one."""
+    """The input of a mix. `start` is the result of this peer's last one, or the model that its user has marked."""
 
     receiver: NodeId
     round: int
@@ -67,14 +68,14 @@ class MixOptions:
         return is_bare_auto(self.aggregator) and not self.has_server_options
 
 
-def make_mixer(options: MixOptions, count: int) -> GossipMixer | ServerMixer:
-    """Return the mixer of one of `count` peers. Raises a ByzflowError for options that cannot work."""
+def make_mixer(options: MixOptions, count: int, release: str = "") -> GossipMixer | ServerMixer:
+    """Return the mixer of one of `count` peers, with the "auto" of a release. Raises a ByzflowError for bad options."""
     _check_options(options, count)
     f = options.f
     if f is None:
         f = math.ceil(round(DEFAULT_FRACTION * count, 9))
     resolve_aggregator("auto", f, own=True)  # checks f
-    policy = choose_policy(options.aggregator, "peer" if options.is_default else "server")
+    policy = choose_policy(options.aggregator, "peer" if options.is_default else "server", Policy("", release=release))
     aggregator = replace_auto(options.aggregator, policy, f)
     operator = parse_aggregator(aggregator, f)
     rule_f: int | None = f

@@ -14,12 +14,11 @@ from torch.nn.utils.parametrize import ParametrizationList
 
 from byzflow.aggregation.model_arrays import is_statistic
 from byzflow.common.module_arrays import check_array, get_saved_buffers, is_plain_tensor, strip_wrappers
-from byzflow.common.numerics import is_finite
+from byzflow.common.numerics import is_finite, view_bits
 from byzflow.common.torch_internals import list_unpersistent_buffers
 from byzflow.errors import ArgumentError, ModelError, SpecError
 
 HASH_DIGITS = 8  # a hash only has to reveal a mistake
-BITS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 LOSS_MODULE = nn.CrossEntropyLoss.__module__
 
 
@@ -303,11 +302,6 @@ def hash_rounded(array: Tensor) -> str:
 def _hash_values(array: Tensor) -> str:
     """Return a hash of all numbers, which does not depend on their dtype or device."""
     return hashlib.sha256(_flatten([array], torch.float64).numpy().data).hexdigest()
-
-
-def view_bits(array: Tensor) -> Tensor:
-    """Return integers that are equal only for the same bits, so also for NaN, but not for 0.0 and -0.0."""
-    return array.view(BITS[array.itemsize])
 
 
 def _list_shapes(arrays: Mapping[str, Tensor]) -> dict[str, torch.Size]:

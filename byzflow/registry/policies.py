@@ -26,6 +26,11 @@ class Policy:
     kind: RunKind | None = None
     release: str = ""
 
+    @property
+    def keeps_common_numbers(self) -> bool:
+        """Whether a server's result gets each number on which the senders agree, even if the rule has clipped it."""
+        return tuple(map(int, self.release.split("."))) >= (0, 15) if self.release else False
+
     def make_state(self) -> dict[str, Any]:
         return {RULE_KEY: self.rule, RELEASE_KEY: self.release} if self.rule else {}
 
@@ -70,6 +75,7 @@ POLICIES: dict[str, dict[tuple[RunKind, ...], Policy]] = {
     "0.12": {("fifth",): Policy("adaptive_mean", "clipped mean")},
     "0.13": {("peer",): Policy("adaptive_gossip")},
     "0.14": {("ddp",): Policy("monitored_mean(detect_bias=true)", "clipped mean", "healthy ranks")},
+    "0.15": {("peer",): Policy("adaptive_gossip(fully_connected=true)")},
 }
 """The changes of each release, oldest first. Resumed runs depend on them, so a released entry never changes."""
 

@@ -12,7 +12,7 @@ from numpy.linalg import norm
 from torch import Tensor
 
 from byzflow.gram import Floats
-from byzflow.operators import Exclusion, sender_state, shared_state
+from byzflow.operators import Exclusion, param, sender_state, shared_state
 from byzflow.passes import ClippedSum, Neighbourhood
 from byzflow_aggregators.auto.array_limits import MAX_NORM_RATIO, TINY
 from byzflow_aggregators.auto.exclusion import Mask, find_reference
@@ -41,6 +41,8 @@ class AdaptiveGossip(ScreenedGossip):
 
     `norm_allowances` multiply each model's limits. A `GossipPeer` grants up to 3 to a neighbour that returns after
     rounds with fewer than 2f + 1 peers. The proven bound on the result's norm stays.
+
+    With `fully_connected=true`, three nodes are no ring, so each may exclude one that opposes the other two.
     """
 
     name: ClassVar[str] = "adaptive_gossip"
@@ -52,6 +54,7 @@ class AdaptiveGossip(ScreenedGossip):
     has_raised = shared_state(0)
     usual_norm = shared_state(0.0)
     peak_median = shared_state(0.0)
+    fully_connected: bool = param("whether all nodes are neighbours", False, kw_only=True)  # type: ignore[misc]
 
     def weights(  # type: ignore[override]
         self,

@@ -18,6 +18,7 @@ from byzflow.passes import ArrayNorms, ClippedSum, Neighbourhood, ScreenedMixing
 from byzflow_aggregators.auto import exclusion
 from byzflow_aggregators.auto.array_limits import compute_array_limits, find_abnormal_shapes, limit_ratios
 from byzflow_aggregators.auto.drift import DAMPING_POWER, compute_drift_factors
+from byzflow_aggregators.auto.exclusion import Mask
 from byzflow_aggregators.bounded_mean import measure_products
 from byzflow_gossip.clamped_gossip import ClampedGossip
 
@@ -63,6 +64,7 @@ class ScreenedGossip(ScreenedMixing):
     permutation_equivariant: ClassVar[bool] = False
     starts_from_own: ClassVar[bool] = True
     stackable: ClassVar[bool] = True
+    fully_connected: ClassVar[bool] = False
     _stacked_state: ClassVar[tuple[str, ...]] = ("drift_origin", "frozen_arrays")
     _damping_state: ClassVar[str] = "recent_damping"
     sender_evidence = sender_state(vector=True)
@@ -120,11 +122,18 @@ class ScreenedGossip(ScreenedMixing):
         products *= inverse_norms[..., None]
         products *= inverse_norms[..., None, :]
         agreements = exclusion.compute_agreements(products, self.f).clip(-1, 1)
-        agreements[..., own] = 1
+        is_compared = models.norms.row_squares > 0
+        if weights is not None:
+            is_compared &= weights.numpy() > 0  # the copies that stand for missing neighbours have none
+        if self.fully_connected and models.gram.n == is_compared.sum() == 1 + MAX_RING_NEIGHBOURS:
+            # As at a server, a neighbour must agree less than both other models.
+            agreements[own] = max(agreements[own], np.delete(agreements, own).min())
+        elif models.gram.n - 1 <= MAX_RING_NEIGHBOURS:
+            agreements[:] = 1
+        else:
+            agreements[..., own] = 1
         causes = find_abnormal_shapes(models.norms, self.f)
         causes[..., own] = exclusion.Shape.NORMAL
-        if models.gram.n - 1 <= MAX_RING_NEIGHBOURS:
-            agreements[:] = 1
         if bridges is not None:
             is_bridge = (bridges.numpy() > 0) & (causes == exclusion.Shape.NORMAL) & np.isfinite(squares)
             agreements[is_bridge] = 1
@@ -137,26 +146,18 @@ class ScreenedGossip(ScreenedMixing):
         mixing[exclusion.add_round(evidence, agreements, causes, int(sizes.sum()) or models.d, self.f)] = 0
         mixing[..., own] += 1 - mixing.sum(-1)
         if self.damp_drift and self.f and sizes.any():
-            mixing *= self._damp_drivers(models, sizes, state, weights, bridges)
+            mixing *= self._damp_drivers(models, sizes, state, is_compared, bridges)
             mixing /= mixing.sum(-1, keepdims=True)
         return ClippedSum(scales, limits, mixing)
 
     def _damp_drivers(
-        self,
-        models: Neighbourhood,
-        sizes: NDArray[np.int64],
-        state: Any,
-        weights: Tensor | None,
-        bridges: Tensor | None,
+        self, models: Neighbourhood, sizes: NDArray[np.int64], state: Any, is_compared: Mask, bridges: Tensor | None
     ) -> Floats:
         """Return the factor of each weight by the drift test, (..., n), and update the state."""
         places = choose_drift_coordinates(int(sizes.sum()))
         skipped = np.cumsum(models._list_sizes() - sizes)
         sample, start = models._sample(places + skipped[sizes.cumsum().searchsorted(places, "right")])
         drift = _advance_drift(start, state)
-        is_compared = models.norms.row_squares > 0
-        if weights is not None:
-            is_compared &= weights.numpy() > 0  # the copies that stand for missing neighbours have none
         if bridges is not None:
             is_compared &= bridges.numpy() == 0
         is_compared &= is_compared.sum(-1, keepdims=True) > max(1 + MAX_RING_NEIGHBOURS, 2 * self.f)
@@ -177,7 +178,7 @@ class ScreenedGossip(ScreenedMixing):
         return Exclusion(reason.reason, False, reason.agreement)
 
 
-def _track_moving_arrays(is_trained: exclusion.Mask, is_changed: exclusion.Mask, state: Any) -> exclusion.Mask:
+def _track_moving_arrays(is_trained: Mask, is_changed: Mask, state: Any) -> Mask:
     """Return the arrays that count, (arrays,). A further one restarts the drift.
 
     These are the ones that more than f models change at first, and that the node itself trains. Later, the neighbours'
@@ -190,7 +191,7 @@ def _track_moving_arrays(is_trained: exclusion.Mask, is_changed: exclusion.Mask,
         was_moving &= state.frozen_arrays != 1
     is_moving = is_trained | np.where(was_moving.any(-1, keepdims=True), was_moving, is_changed)
     restarts = was_moving.any(-1) & (is_moving != was_moving).any(-1)
-    first: exclusion.Mask = np.atleast_2d(is_moving)[0]
+    first: Mask = np.atleast_2d(is_moving)[0]
     if (is_moving != first).any() or restarts.any() != restarts.all():
         raise RowsError("the problems of this stack train different arrays")  # each then runs alone
     if restarts.any():

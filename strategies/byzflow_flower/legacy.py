@@ -30,6 +30,7 @@ from flwr.serverapp.strategy import Strategy
 
 import byzflow
 from byzflow.common.deprecation import accept_old_arguments, keep_old_names
+from byzflow.common.old_pickles import set_attributes
 from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow.verdicts.verdict import Verdict
 from byzflow_flower import internals
@@ -141,8 +142,8 @@ class Robust(ForwardedAttributes, LegacyStrategy):
         get_run(self.robust).wrapped.warn_of_outer_call(self.strategy, name)
         return getattr(self.strategy, name)
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
+    def __setstate__(self, state: Any) -> None:
+        set_attributes(self, state)
         get_run(self.robust).trail.client_ids = self.clients  # earlier releases had none
 
     @property

@@ -12,8 +12,8 @@ import torch
 from torch import nn
 
 from byzflow import GossipPeer, make_verdict
+from byzflow.aggregation.common_numbers import compute_median_numbers
 from byzflow.errors import ActorError, ModelError
-from byzflow.peers.common_numbers import compute_median_numbers
 from byzflow.peers.loop_peer import LoopContract, LoopPeer
 from byzflow.peers.module_state import ModuleState, compute_hash
 from tests.federation.loop_peers import WAIT_S, are_equal, flatten_model, run_sites, shift_model

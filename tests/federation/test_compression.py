@@ -14,10 +14,11 @@ from torch import nn
 
 from byzflow import GossipPeer, ValidationLoss, make_verdict
 from byzflow.common import mapped_arrays
+from byzflow.common.numerics import view_bits
 from byzflow.errors import FederationError, NotWritten, SpecError, WireError
 from byzflow.peers import compressing_peer
 from byzflow.peers.compression import Change, Encoder, decode_change, is_change
-from byzflow.peers.module_state import State, view_bits
+from byzflow.peers.module_state import State
 from byzflow.transport.keys import Keys
 from tests.federation.loop_peers import WAIT_S, are_equal, flatten_model, make_addresses, run_sites
 

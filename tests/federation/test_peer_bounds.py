@@ -8,8 +8,9 @@ import torch
 from torch import nn
 
 from byzflow.actors.mailbox import Message
+from byzflow.aggregation import common_numbers
 from byzflow.errors import FederationError, QuorumLost
-from byzflow.peers import common_numbers, loop_peer
+from byzflow.peers import loop_peer
 from byzflow.peers.absences import Absences
 from byzflow.peers.catch_up import compute_median_buffer, compute_median_model, find_run_progress
 from byzflow.peers.first_model import choose_first_state

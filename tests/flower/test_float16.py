@@ -48,7 +48,7 @@ def test_the_server_leaves_no_arithmetic_on_a_model_to_numpy() -> None:
     assert sent.describe_non_finite_update(reply) == ""
     assert sent.compute_update(reply)["weight"].tolist() == [2] * 5
     assert to_numpy(sent.apply_update(reply, {}))["weight"].tolist() == [4] * 5
-    assert to_numpy(sent.apply_update_for_strategy(dict(reply)))["weight"].tolist() == [4] * 5
+    assert to_numpy(sent.apply_update_for_strategy(dict(reply), lambda name, array: None))["weight"].tolist() == [4] * 5
 
 
 @pytest.mark.parametrize("dtype", ["f2", "f8", ">f4"])

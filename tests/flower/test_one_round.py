@@ -141,8 +141,9 @@ def test_the_stretch_keeps_a_nonnegative_array_nonnegative(host):
     replies = {}
     for node in NODES:
         rate = 0.9 if node < 13 else 0.03
-        replies[node] = {"head": rate * TARGET, "squares": np.full(5, 0.3), "scale": np.full(5, 8.5)}
-        replies[node]["bias"] = np.full(5, -0.5)
+        own = node * 1e-6  # a number on which all agree would stay
+        replies[node] = {"head": rate * TARGET, "squares": np.full(5, 0.3 + own), "scale": np.full(5, 8.5 + own)}
+        replies[node]["bias"] = np.full(5, own - 0.5)
     model, _, _ = server.run_round(model, replies)
     assert model["scale"].max() < 8.3  # the clients send 8.5
     np.testing.assert_allclose(model["bias"], model["scale"] - 9)

@@ -153,7 +153,7 @@ def test_an_array_is_tied_only_to_one_that_more_than_f_send_back(senders, is_tie
 def test_a_privacy_wrapper_gets_integers_as_floats(all_floats, dtypes):
     model = make_model(b=np.zeros(1, np.float32), count=np.ones(1, np.int64))
     model.sent = SentModel.from_record(to_record(ARRAYS | {"b": np.zeros(1, np.float32)}), None)
-    arrays = model.apply_update({"b": np.ones(1, np.float32)}, all_floats)
+    arrays = model.apply_update({"b": np.ones(1, np.float32)}, lambda name, array: None, all_floats)
     assert [arrays[name].dtype for name in ("b", "count")] == dtypes
 
 

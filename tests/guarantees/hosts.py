@@ -143,6 +143,7 @@ class _Grid(LocalGrid):
         site = self.get_site(context.node_id)
         model = self.sites.train(to_numpy(message.content["arrays"]), site, len(self.trace.models))
         metrics = MetricRecord({"num-examples": self.sites.report_size(site), "size": self.sites.report_size(site)})
+        metrics["train_loss"] = self.sites.report_loss(site, len(self.trace.models))
         return Message(RecordDict({"arrays": to_record(model), "metrics": metrics}), reply_to=message)
 
     def evaluate(self, message, context):
@@ -196,7 +197,8 @@ def _run_older_flower(sites, trace, folder):
             model = sites.train(trace.models[-1], int(client.cid), number)
             if model is not None:
                 arrays = ndarrays_to_parameters(list(model.values()))
-                results.append((client, FitRes(OK, arrays, sites.report_size(int(client.cid)), {})))
+                metrics = {"train_loss": sites.report_loss(int(client.cid), number)}
+                results.append((client, FitRes(OK, arrays, sites.report_size(int(client.cid)), metrics)))
         parameters = strategy.aggregate_fit(number, _order(sites, results), [])[0] or parameters
         trace.models.append(name_arrays(parameters_to_ndarrays(parameters)))
         scores = []

@@ -11,6 +11,8 @@ MEAN, VARIANCE, COUNTER = "bn.running_mean", "bn.running_var", "bn.num_batches_t
 TARGET = np.linspace(-2, 2, 200).reshape(10, 20)
 STATISTICS = {MEAN: np.array([2.0, -1.0, 0.5]), VARIANCE: np.array([3.0, 0.05, 0.5])}
 RATE = 0.1
+PRUNING_ROUND = 3
+CLAMPED_VALUE = -0.3
 HONEST_SPREAD = 0.1
 LIES = ("huge", "reversed", "overshoot", "negative", "noise", "nan")
 
@@ -48,7 +50,9 @@ class Sites:
     protection: str = "robust"
     """Or "f=0", or "none"."""
     change: str = ""
-    """One that must not matter: "frozen", "order", "loss scale" or "resume"."""
+    """One that must not matter: "frozen", "order", "loss scale", "loss offset" or "resume"."""
+    prunes: bool = False
+    """Whether honest sites zero the first row of the weights from round 3 on, and clamp the second."""
     has_blind_loss: bool = False
 
     @property
@@ -144,7 +148,16 @@ class Sites:
         if self.is_silent(site, number):
             return None
         changes = (self.craft_changes if self.is_lying(site) else self.compute_changes)(model, site, number)
-        return {name: np.asarray(array + changes.get(name, 0), array.dtype) for name, array in model.items()}
+        model = {name: np.asarray(array + changes.get(name, 0), array.dtype) for name, array in model.items()}
+        if self.prunes and number >= PRUNING_ROUND and not self.is_lying(site):
+            model["w"][0] *= 0 if site % 2 else -0.0
+            model["w"][1] = CLAMPED_VALUE
+        return model
+
+    def report_loss(self, site, number):
+        """Return a falling, noisy training loss. With the offset, it passes through zero."""
+        loss = 1.1 - 0.02 * number + 0.08 * self.make_rng(site, number, 3).normal()
+        return float(loss - (self.change == "loss offset"))
 
     def report_size(self, site):
         return 10**9 if self.is_lying(site) and self.lie not in ("reversed", "drift") else self.get_size(site)

@@ -7,7 +7,7 @@ import pytest
 
 from byzflow.verdicts.verdict import WEAK_EVIDENCE
 from tests.guarantees.hosts import assert_same_models, run
-from tests.guarantees.setups import SERVERS, STARS, Setup, on_setups
+from tests.guarantees.setups import FLOWER, SERVERS, STARS, Setup, on_setups
 from tests.guarantees.sites import Sites
 
 
@@ -16,6 +16,7 @@ def list_changes(setup):
         "frozen": setup.model != "frozen",
         "order": setup.entry in SERVERS,
         "loss scale": setup.validation != "none",
+        "loss offset": setup.entry in FLOWER,
         "resume": True,
     }
     return [change for change, is_possible in changes.items() if is_possible]
@@ -39,6 +40,12 @@ def test_a_clear_attacker_meets_the_same_decisions(setup, subtests):
                 assert trace.weights == [pytest.approx(weights, abs=0.01) for weights in usual.weights]
             if change != "resume":  # a resumed run repeats warnings, and counts its rounds anew
                 assert collect_warnings(trace) == collect_warnings(usual)
+
+
+@on_setups(5, entry=FLOWER, rule=["auto"], validation=["none"], participation=["all"], sizes=["equal"])
+def test_a_reported_loss_that_passes_through_zero_accuses_nobody(setup):
+    usual, shifted = run(*(Sites(setup, rounds=20, change=change) for change in ("", "loss offset")))
+    assert collect_warnings(shifted) == collect_warnings(usual)
 
 
 @pytest.mark.sweep(quick=1)

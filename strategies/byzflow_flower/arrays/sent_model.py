@@ -18,6 +18,7 @@ import numpy as np
 from flwr.app import Array, ArrayRecord
 from numpy.typing import NDArray
 
+from byzflow.aggregation.common_numbers import Restore
 from byzflow.aggregation.model_arrays import STATISTICS, find_counters, find_unnamed_statistics
 from byzflow.common.flat_arrays import FlatArrays
 from byzflow.common.name_lists import join_names
@@ -163,7 +164,7 @@ class SentModel:
 
         return ArrayRecord({name: build_array(name) for name in self.record})
 
-    def apply_update_for_strategy(self, update: dict[str, NDArray[Any]]) -> ArrayRecord:
+    def apply_update_for_strategy(self, update: dict[str, NDArray[Any]], restore_common: Restore) -> ArrayRecord:
         """Return the model after an update, for a strategy to apply, without constants. Buffers stay unchanged.
 
         Buffers that are not floating-point become float64, because Flower's differential privacy multiplies arrays in
@@ -172,9 +173,10 @@ class SentModel:
         model = ArrayRecord()
         for name, before in self.arrays.items():
             if name in update:
-                change = update.pop(name)
-                model[name] = encode_array(add_arrays(before, change, out=change))
-                del change  # before the next one is encoded
+                values = update.pop(name)
+                restore_common(name, add_arrays(before, values, out=values))
+                model[name] = encode_array(values)
+                del values  # before the next one is encoded
             else:
                 model[name] = self.record[name] if before.dtype.kind == "f" else encode_array(before.astype(np.float64))
         return model

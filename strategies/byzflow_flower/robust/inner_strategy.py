@@ -238,7 +238,8 @@ class InnerStrategy:
         examples = sizes or self._cap_claimed_examples(replies, settings.examples_cap)
         examples = examples[: len(replies)]  # declared sizes go on with those of missing nodes
         self._model.buffers = {**self._compute_buffers(buffer_rule, replies, array_f, examples), **result.statistics}
-        model = copy_arrays(self._model.apply_update(result.update, all_floats=bool(self._privacy_wrappers)))
+        all_floats = bool(self._privacy_wrappers)
+        model = copy_arrays(self._model.apply_update(result.update, result.restore_common, all_floats))
         self.guard.f = f
         has_mean_buffers = False
         if buffer_rule == "mean":

@@ -12,6 +12,7 @@ import numpy as np
 from flwr.app import ArrayRecord, Message
 from numpy.typing import NDArray
 
+from byzflow.aggregation.common_numbers import Restore
 from byzflow.common.name_lists import join_names
 from byzflow_flower.arrays.npy import encode_array
 from byzflow_flower.arrays.sent_model import Arrays, SentModel
@@ -92,7 +93,7 @@ class ServerModel:
             )
         self._has_matched = True
 
-    def apply_update(self, update: dict[str, NDArray[Any]], all_floats: bool) -> ArrayRecord:
+    def apply_update(self, update: dict[str, NDArray[Any]], restore_common: Restore, all_floats: bool) -> ArrayRecord:
         """Return the whole model after an update, or the aggregated differences, for the strategy. `update` is emptied.
 
         With `all_floats`, untrained integers become floats too, because Flower's clipping multiplies them in place.
@@ -101,7 +102,7 @@ class ServerModel:
         replaced = {name: origin.arrays[name] for name in self.differences - update.keys()}
         replaced |= {name: buffers.pop(name) for name in self.open_buffers & buffers.keys()}
         self.buffers = buffers
-        trained = origin.apply_update_for_strategy(update)
+        trained = origin.apply_update_for_strategy(update, restore_common)
         for name, values in replaced.items():
             trained[name] = encode_array(values if values.dtype.kind == "f" else values.astype(np.float64))
         model = add_frozen_arrays(trained, self.sent.arrays, self.record)

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 import byzflow
 from byzflow.aggregation import state as memory
+from byzflow.aggregation.common_numbers import Restore
 from byzflow.aggregation.monitor import Observation
 from byzflow.aggregation.participation import find_common_rejection
 from byzflow.aggregation.round_updates import Changes, Result, RoundUpdates
@@ -67,6 +68,7 @@ class StepResult:
     """False if all clients returned the model that they received. The update may still hold rounding errors."""
     statistics: Arrays = field(default_factory=dict)
     """The values that replace the median of these buffers."""
+    restore_common: Restore = lambda name, array: None
 
 
 @dataclass
@@ -169,7 +171,12 @@ class RoundAggregator(ServerSession):
             examples = {reply.node_id: reply.examples for reply in accepted}
             audit = replace(audit, sizes=updates.find_sizes(accepted), losses=losses, examples=examples)
             has_changes = bool(result.observation.sample.any()) or any(result.distances.values())
-        return StepResult(accepted, update, audit, has_changes, add_changes(self.model.origin, result.statistics))
+        step = StepResult(accepted, update, audit, has_changes, add_changes(self.model.origin, result.statistics))
+        if self.noise is None:  # privacy needs each number clipped
+            step = replace(step, restore_common=self.make_restore(updates, result, self.participants.sizes is not None))
+        for name, values in step.statistics.items():
+            step.restore_common(name, values)
+        return step
 
     def _report_incomplete_replies(self, replies: Sequence[Reply]) -> dict[int, str]:
         """Return a fact on each node that lacks a usual array which others still send, and log it once."""

@@ -19,6 +19,7 @@ from byzflow.aggregation import state as memory
 from byzflow.aggregation.loss_calls import LossCalls
 from byzflow.aggregation.participation import describe_default_aggregator
 from byzflow.common.deprecation import accept_old_arguments, warn_of_attribute
+from byzflow.common.old_pickles import get_attributes, set_attributes
 from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow.registry.auto import describe_choice
 from byzflow.registry.plugins import AUTO
@@ -349,10 +350,11 @@ class Robust(ForwardedAttributes, Strategy):
         self.strategy = strategy  # from here on, its attributes can be set through this object
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_run": replace(self._run, resumable=None)}  # a copy resumes from the checkpoint
+        run = replace(self._run, resumable=None)  # a copy resumes from the checkpoint
+        return get_attributes(self) | {"_run": run}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
+        set_attributes(self, state)
         if old_pickles.is_old_pickle(state):
             old_pickles.convert_strategy(self, Robust.__init__)
 

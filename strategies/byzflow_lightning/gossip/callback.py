@@ -10,6 +10,7 @@ from typing import Any
 
 from torch import nn
 
+from byzflow.common.old_pickles import get_attributes, set_attributes
 from byzflow.errors import SpecError
 from byzflow.operators import Operator
 from byzflow.peers.gossip_peer import DEFAULT_TIMEOUT_S, GossipPeer
@@ -173,7 +174,9 @@ class RobustGossip(Callback):
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave the connections out, since a loader's workers may get a copy of the Trainer."""
-        return vars(self) | {"_peer": self._make_peer(nn.Module()), "_run": None}
+        return get_attributes(self) | {"_peer": self._make_peer(nn.Module()), "_run": None}
+
+    __setstate__ = set_attributes
 
     def _close(self) -> None:
         run, self._run = self._run, None

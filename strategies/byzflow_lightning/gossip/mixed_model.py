@@ -11,9 +11,9 @@ from torch import Tensor
 
 from byzflow.aggregation.model_arrays import is_statistic
 from byzflow.common.module_arrays import locate_array
-from byzflow.common.numerics import is_finite
+from byzflow.common.numerics import is_finite, view_bits
 from byzflow.errors import ModelError
-from byzflow.peers.module_state import State, hash_rounded, view_bits
+from byzflow.peers.module_state import State, hash_rounded
 from byzflow.peers.module_warnings import format_names, list_changed, sample_arrays
 from byzflow_lightning.gossip.ranks import Site
 

@@ -14,14 +14,16 @@ from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
 from byzflow_lightning.gossip.other_callbacks import find_callbacks
 
 WRAPPER_ATTRIBUTES = "step", "state_dict", "__getstate__"
+BELOW_ANY_PATIENCE = -2  # also after one more bad value
 EQUAL_VALUE_RATIO = 1e-6  # a shuffled validation adds its batches in another order
 
 
 class Patience:
     """Discounts a validation that got an old model which they have counted. `saved` is a `state_dict`."""
 
-    def __init__(self, trainer: Any, saved: Mapping[str, Any]) -> None:
+    def __init__(self, trainer: Any, saved: Mapping[str, Any], has_local: bool) -> None:
         self._trainer = trainer
+        self._has_local = has_local
         self._is_validated = saved.get("is_validated", trainer.global_step > 0)
         self._is_old = saved.get("is_old", False)
         self._values: dict[str, float] = dict(saved.get("values", {}))
@@ -29,7 +31,7 @@ class Patience:
         keys = []
         for callback in find_callbacks(trainer, "EarlyStopping"):
             keys.append(callback.state_key)
-            self._wrap(callback, internals.EARLY_STOPPING_CHECK, partial(self._check_once, keys[-1], callback.monitor))
+            self._wrap(callback, internals.EARLY_STOPPING_CHECK, partial(self._check_once, keys[-1], callback))
         for index, config in enumerate(trainer.lr_scheduler_configs):
             for path, scheduler in _find_plateau_schedulers(config.scheduler).items():
                 keys.append(f"scheduler {index}{path}")
@@ -59,9 +61,16 @@ class Patience:
         wrap_method(owner, name, wrapper)
         self._wrapped.append((owner, name))
 
-    def _check_once(self, key: str, monitor: str, check: Method, trainer: Any) -> None:
-        if self._counts(key, monitor, trainer.callback_metrics.get(monitor)):
+    def _check_once(self, key: str, callback: Any, check: Method, trainer: Any) -> None:
+        """Local layers change the value between two mixes, so it may pass a threshold, or cease to be finite."""
+        has_threshold = callback.stopping_threshold is not None or callback.divergence_threshold is not None
+        if self._counts(key, callback.monitor, trainer.callback_metrics.get(callback.monitor)):
             check(trainer)
+        elif has_threshold or self._has_local:
+            counters = callback.wait_count, callback.best_score
+            callback.wait_count = BELOW_ANY_PATIENCE
+            check(trainer)
+            callback.wait_count, callback.best_score = counters
 
     def _step_scheduler(
         self, key: str, monitor: str | None, scheduler: ReduceLROnPlateau, step: Method, *args: Any, **kwargs: Any
@@ -71,7 +80,7 @@ class Patience:
             return step(*args, **kwargs)
         bad_epochs = scheduler.num_bad_epochs
         cooldown = scheduler.cooldown_counter
-        scheduler.num_bad_epochs = -2  # one more stays below any patience, and a better value resets it
+        scheduler.num_bad_epochs = BELOW_ANY_PATIENCE  # a better value resets it
         result = step(*args, **kwargs)
         scheduler.cooldown_counter = cooldown
         if scheduler.num_bad_epochs < 0:

@@ -1,8 +1,8 @@
-"""The numbers on which peers agree. They keep their bits, which the arithmetic of a rule or a median would change."""
+"""The numbers on which senders agree. They keep their bits, which the arithmetic of a rule or median would change."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -10,8 +10,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.common.numerics import BLOCK_ELEMENTS, is_finite
-from byzflow.peers.module_state import view_bits
+from byzflow.aggregation.model_arrays import Array, is_floating
+from byzflow.common.numerics import BLOCK_ELEMENTS, is_finite, view_bits
+
+NEGATIVE_HALF_ZERO = -(2**15)  # as int16
+Restore = Callable[[Any, Array], None]
+"""Gives the array of this name, in a server's result, the numbers that are equal at all senders."""
 
 
 def find_majority(rows: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
@@ -61,15 +65,30 @@ def compute_median_numbers(last: Tensor, claims: Sequence[Tensor], f: int) -> Te
     return common.where(has_majority, middle)
 
 
-def restore_equal(result: Tensor, arrays: Sequence[Tensor]) -> None:
-    """Give `result` the numbers that are equal in all arrays."""
-    first = _read_bits(arrays[0])
-    is_equal = np.ones(first.shape, bool)
-    for array in arrays[1:]:
-        is_equal &= _read_bits(array) == first
+def restore_equal(result: Array, arrays: Sequence[Array]) -> None:
+    """Give `result` the numbers that are equal in all arrays. A pruning mask leaves zeros of both signs."""
+    flat: Any = result.reshape(-1)
+    first, second = (arrays[row % len(arrays)].reshape(-1) for row in (0, 1))
+    size = BLOCK_ELEMENTS if isinstance(flat, np.ndarray) or flat.is_cpu else max(len(flat), 1)
+    has_changed = False
+    for start in range(0, len(flat), size):
+        block = slice(start, start + size)
+        common = _read_values(first[block])
+        is_equal = _read_values(second[block]) == common
         if not is_equal.any():
-            return
-    restore_numbers(result, arrays[0], is_equal)
+            continue
+        is_lost = is_equal & (_read_values(flat[block]) != common)
+        is_equal ^= is_lost  # the result has these values, so at most the sign of a zero changes
+        for other in arrays[2:]:
+            if not is_lost.any():
+                break
+            is_lost &= _read_values(other.reshape(-1)[block]) == common
+        target, source = _read_bits(flat[block]), _read_bits(first[block])
+        if (is_copied := (is_equal | is_lost) & (target != source)).any():
+            target ^= (target ^ source) * is_copied
+            has_changed = True
+    if has_changed:
+        result[...] = flat.reshape(result.shape)  # it is a copy unless `result` is contiguous
 
 
 def restore_unchanged(result: Tensor, loaded: Tensor, arrays: Sequence[Tensor], f: int) -> None:
@@ -85,6 +104,16 @@ def restore_numbers(result: Tensor, source: Tensor, places: NDArray[np.bool_]) -
     np.copyto(_read_bits(result), _read_bits(source), where=places)
 
 
-def _read_bits(array: Tensor) -> NDArray[Any]:
-    """Return a flat view for NumPy, which compares and counts several times as fast as torch."""
-    return view_bits(array).numpy().reshape(-1)
+def _read_values(array: Array) -> Any:
+    """Return numbers that compare as those of the array. NumPy lacks bfloat16, and is slow with float16."""
+    if array.itemsize == 2 and is_floating(array):
+        bits = _read_bits(array)
+        return bits if bits.min() > NEGATIVE_HALF_ZERO else bits * (bits != NEGATIVE_HALF_ZERO)
+    return array.numpy(force=True) if isinstance(array, Tensor) and array.is_cpu else array
+
+
+def _read_bits(array: Array) -> Any:
+    """Return a flat view, on a CPU for NumPy, which compares and counts several times as fast as torch."""
+    if not isinstance(array, Tensor):
+        return array.view(f"i{array.itemsize}").reshape(-1)
+    return view_bits(array).numpy().reshape(-1) if array.is_cpu else view_bits(array).reshape(-1)

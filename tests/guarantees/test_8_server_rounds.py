@@ -1,0 +1,86 @@
+"""A server's round changes only what the clients differ in."""
+
+import numpy as np
+import pytest
+import torch
+
+import byzflow
+from byzflow.registry.policies import RELEASE_KEY
+from tests.guarantees.hosts import run
+from tests.guarantees.setups import SERVERS, STARS, Setup, on_setups
+from tests.guarantees.sites import CLAMPED_VALUE, PRUNING_ROUND, Sites
+
+FLOATS = torch.float16, torch.bfloat16, torch.float32, torch.float64
+COMMON = [0.0, -0.0, 0.1, -3.0, 6e-8]
+
+
+def assert_pruned(trace, setup):
+    """An app rounds the differences that it adds itself, and so does the older FedAvg in its own average."""
+    weights = trace.stack("w")[PRUNING_ROUND:]
+    clamped = trace.models[0]["w"].dtype.type(CLAMPED_VALUE)
+    tolerance = 4 * np.finfo(clamped.dtype).eps if setup.entry in ("RobustServer", "legacy.Robust") else 0
+    assert not weights[:, 0].any()
+    np.testing.assert_allclose(weights[:, 1], clamped, rtol=tolerance)
+    assert weights[-1, 2:].all()
+
+
+@on_setups(8, entry=STARS)
+def test_numbers_on_which_the_clients_agree_stay(setup):
+    assert_pruned(*run(Sites(setup, prunes=True)), setup)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("lie", ["nan", "noise"])
+@pytest.mark.parametrize("entry", SERVERS)
+def test_rejected_and_excluded_clients_do_not_count(entry, lie):
+    setup = Setup(entry)
+    assert_pruned(*run(Sites(setup, prunes=True, lie=lie)), setup)
+
+
+def make_models(dtype=torch.float32, count=7):
+    """Return a start, and models of unequal norms whose first numbers are COMMON. No array is contiguous."""
+    start = torch.randn(50, 2).to(dtype).T
+    models = [start + (0.1 + site**2 / 9) * (1 + torch.rand(2, 50)).to(dtype) for site in range(count)]
+    for model in models:
+        model[0, : len(COMMON)] = torch.tensor(COMMON)
+    return start, dict(enumerate(models))
+
+
+def read_common(model):
+    return model[0, : len(COMMON)].contiguous().view(torch.uint8).tolist()
+
+
+@pytest.mark.parametrize("dtype", FLOATS)
+@pytest.mark.parametrize("rule", ["auto", "direction_filter | auto", "trimmed_mean", "mean"])
+def test_weights_and_statistics_keep_their_bits(rule, dtype):
+    start, models = make_models(dtype)
+    copies = {site: model.clone() for site, model in models.items()}
+    records = {site: {"w": model, "running_mean": model} for site, model in models.items()}
+    result = byzflow.RobustServer(rule).aggregate(records, start={"w": start, "running_mean": start}).value
+    assert read_common(result["w"]) == read_common(result["running_mean"]) == read_common(models[0])
+    assert all(models[site].equal(copy) for site, copy in copies.items())
+
+
+@pytest.mark.parametrize("rule", ["clipping(c=0.1) | median", "clipping(c=0.1) | auto", "sign_majority", "arc | caf"])
+def test_a_named_rule_keeps_its_own_result(rule):
+    start, models = make_models()
+    updates = {site: model - start for site, model in models.items()}
+    result = byzflow.RobustServer(rule, f=1).aggregate(updates).value
+    expected = byzflow.aggregate(rule.replace("auto", "screened_mean"), list(updates.values()), f=1)
+    torch.testing.assert_close(result, expected)
+
+
+def test_f_senders_decide_no_number():
+    start, models = make_models()
+    server = byzflow.RobustServer(f=2)
+    assert server.aggregate(dict.fromkeys(models) | {0: models[0], 1: models[0]}, start=start).value.equal(start)
+
+
+def test_a_run_of_an_earlier_release_keeps_its_result():
+    start, models = make_models()
+    state = byzflow.RobustServer(f=2).state_dict()
+    assert RELEASE_KEY in state["tree"]
+    server = byzflow.RobustServer(f=2)
+    server.load_state_dict(state | {"tree": state["tree"].replace('"0.15"', '"0.14"')})
+    result = server.aggregate(models, start=start).value
+    assert result[0, 0] != 0
