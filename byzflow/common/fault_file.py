@@ -22,6 +22,7 @@ RARE_SAMPLE = "rare sample"  # the kind of a report that withdraws the earlier j
 COMMON_FAILURE = "common failure"  # it withdraws the earlier NaN and errors of its rank, since all ranks have them
 EXCLUDED = "excluded"  # the kinds of report with which an exclusion by the aggregator begins and ends
 RETURNED = "returned"
+LOST = "lost"  # the job has failed, because the other ranks waited for this one
 DIFFERS = "differs"  # the kind of a report that accuses nobody: the rank may have other data on purpose
 REPLAY_BITS = "replay bits"  # nor does this one: a healthy device may choose another kernel
 Count = Annotated[int, msgspec.Meta(ge=0)]

@@ -41,10 +41,12 @@ DISTRIBUTED_NAMES = (
         "torch.nn.parallel:DistributedDataParallel",
         "_delay_all_reduce_params _in_backward_optimizers _join_config _use_python_reducer",
     ),
+    PrivateNames("torch.nn.parallel:DistributedDataParallel", "_distributed_broadcast_coalesced"),
     PrivateNames("torch.nn.parallel:DistributedDataParallel", "_passing_sync_batchnorm_handle"),
     PrivateNames("torch.distributed.distributed_c10d", "_get_default_store", is_optional=True),
     PrivateNames("torch.distributed.distributed_c10d", "_timeout", is_optional=True, in_functions=True),
     PrivateNames("torch.distributed.distributed_c10d:ProcessGroup", "_get_backend", is_optional=True),
+    PrivateNames("torch.distributed.distributed_c10d", "_set_default_timeout", is_optional=True, in_functions=True),
     PrivateNames("torch.multiprocessing", "_prctl_pr_set_pdeathsig"),
     PrivateNames("torch.utils.data._utils.signal_handling", "_error_if_any_worker_fails _set_SIGCHLD_handler"),
     PrivateNames("torch.utils.data.dataloader:_MultiProcessingDataLoaderIter", "_workers_done_event"),
@@ -82,6 +84,8 @@ PRIVATE_NAMES = MODEL_NAMES + DISTRIBUTED_NAMES + REPLAY_NAMES
 
 FSDP_MODULES = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
 """Modules of torch with the classes of FSDP. Below torch 2.6, the second one has FSDPModule."""
+BLOCKING_COLLECTIVES = ("_distributed_broadcast_coalesced", "monitored_barrier")
+"""Functions of torch that wait for other ranks without a call of `wait`."""
 CHECKPOINT_PREFIX = "_checkpoint_wrapped_module."
 """It is in the names of the arrays inside `checkpoint_wrapper`, but not in the keys of their state dict."""
 TRAINER_ATTRIBUTE = "_trainer"
@@ -316,6 +320,10 @@ def get_group_timeout(group: Any, device: torch.device) -> timedelta:
     except (RuntimeError, AttributeError):  # a backend that is written in Python has no options
         return torch.distributed.constants.default_pg_timeout
     return timeout
+
+
+def set_backend_timeout(backend: Any, timeout: timedelta) -> None:
+    backend._set_default_timeout(timeout)
 
 
 def find_composable_ddp(module: nn.Module) -> Any:

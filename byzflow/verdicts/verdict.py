@@ -100,7 +100,7 @@ class Verdict:
         "outvoted" counts the sampled rounds in which half of the updates were dropped, and "unequal sizes" reports
         equal weights for very unequal numbers of examples.
         "hung sites" has the clients for which rounds stopped waiting, and "late sites" those that miss the timeout.
-        "delays" has the few clients that cost most of the time, and "slow sites" those that `grace` leaves out.
+        "delays" has the few clients or ranks that cost most time, and "slow sites" those that `grace` leaves out.
         "metric gaps" has the sites that are far worse in a metric that is not comparable, such as Dice.
         "clipped" counts the clipped gradients of each rank, and "replays" what `replay_every` has compared.
         "no gradient" counts the steps that a rank missed without a fault.

@@ -5,6 +5,7 @@ This module imports neither library: plain DDP and FSDP work without them.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
@@ -22,7 +23,7 @@ Class = TypeVar("Class", bound=type)
 LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lightning`
     PrivateNames(":LightningModule", "_current_fx_name _on_before_batch_transfer _trainer"),
     PrivateNames(":Trainer", "_checkpoint_connector _logger_connector _results _signal_connector"),
-    PrivateNames(":Trainer", "_run_stage _teardown"),
+    PrivateNames(":Trainer", "_fit_impl _run_stage _teardown"),
     PrivateNames(".trainer.call", "_interrupt"),
     PrivateNames(".loops:_FitLoop", "_combined_loader _data_fetcher _data_source _restarting _should_accumulate"),
     PrivateNames(".loops:_FitLoop", "advance done on_advance_start on_run_end run setup_data"),
@@ -60,7 +61,10 @@ EARLY_STOPPING_CHECK = "_run_early_stopping_check"
 SIGTERM_HANDLER = "_sigterm_notifier_fn"
 SIGTERM_BROADCAST = "_broadcast_sigterm_tensor"  # older versions have none
 REQUEUE_HANDLER = "_slurm_sigusr_handler_fn"
+FIT_METHOD = "_fit_impl"
 STAGE_METHOD = "_run_stage"
+AFTER_CLOSURE_METHOD = "_after_closure"
+KILL_METHOD = "_terminate_all"
 STEPPED_BATCHES_KEY = "_batches_that_stepped"
 METRIC_SYNC_SWITCHES = ("sync_on_compute", "_to_sync", "dist_sync_on_step")
 
@@ -69,7 +73,8 @@ def list_private_names(package: str) -> list[PrivateNames]:
     """Return the table for "lightning.pytorch" or "pytorch_lightning", and for its Fabric."""
     fabric = "lightning.fabric" if package == "lightning.pytorch" else "lightning_fabric"
     table = [replace(entry, owner=package + entry.owner) for entry in LIGHTNING_NAMES]
-    return [*table, PrivateNames(f"{fabric}.wrappers:_FabricModule", "_forward_module")]
+    observer = PrivateNames(f"{fabric}.strategies.launchers.subprocess_script:_ChildProcessObserver", KILL_METHOD)
+    return [*table, observer, PrivateNames(f"{fabric}.wrappers:_FabricModule", "_forward_module")]
 
 
 def check_lightning(trainer_or_module: Any) -> None:
@@ -99,6 +104,11 @@ def get_trainer(module: Any) -> Any:
     return module._trainer
 
 
+def get_running_hook(module: Any) -> str:
+    """Return the name of the hook that the Trainer runs now, or ""."""
+    return module._current_fx_name or ""
+
+
 @contextmanager
 def log_as_training_step(module: Any) -> Iterator[None]:
     """Let `module.log` work as in `training_step`. Other hooks may not log steps."""
@@ -119,6 +129,11 @@ def get_spawning_launcher_class(package: str) -> Any:
 def is_spawned_rank(trainer: Any) -> bool:
     """Return whether the launcher of a Trainer that runs has started this process, by spawn or fork."""
     return hasattr(trainer.strategy.launcher, "get_extra_results")
+
+
+def list_process_observers() -> list[threading.Thread]:
+    """Return the threads by which Lightning's launcher kills all ranks once one has failed."""
+    return [thread for thread in threading.enumerate() if hasattr(thread, KILL_METHOD)]
 
 
 def end_after_exception(trainer: Any, exception: BaseException) -> None:

@@ -21,7 +21,17 @@ INTERNALS_MODULES = (
     "byzflow.common.torch_internals",
     *(f"byzflow_{name}.internals" for name in ("lightning", "flower", "ray")),
 )
-STDLIB_PRIVATE_NAMES = {"_asdict", "_base_executable", "_codecs", "_exit", "_fields", "_flag", "_getframe", "_replace"}
+STDLIB_PRIVATE_NAMES = {
+    "_asdict",
+    "_base_executable",
+    "_codecs",
+    "_current_frames",
+    "_exit",
+    "_fields",
+    "_flag",
+    "_getframe",
+    "_replace",
+}
 OWN_PRIVATE_NAMES = {
     "byzflow.actors.conformance": {"_inside"},  # a method of its own test object
     "byzflow.aggregation.absent_senders": {"_lasting_state"},  # these three read declarations of Operator
@@ -75,7 +85,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow.federation.rounds.aggregation": {"_loss_check"},  # of its own copy
     # Of byzflow's RobustReducer, and of its audit
     "byzflow_lightning.ddp.fetching": {"_rule"},
-    "byzflow_lightning.ddp.strategy": {"_rule", "_step_ending"},
+    "byzflow_lightning.ddp.strategy": {"_rule", "_step_ending", "_wrap_reduction"},
     "byzflow_lightning.ddp.failed_steps": {"_rank_status"},
     "byzflow_lightning.reducer.faults.fault_log": {"_excuses", "_padded_rejections", "_padded_steps"},
     "byzflow_lightning.reducer.faults.reduction_monitor": {"_excuses"},

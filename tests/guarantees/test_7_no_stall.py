@@ -1,4 +1,7 @@
-"""A tolerated minority cannot stall a run with `grace`. Only the Message API has that option, so no setup is drawn."""
+"""A tolerated minority cannot stall a run with `grace`. Only the Message API has that option, so no setup is drawn.
+
+`tests/lightning/test_stalls.py` checks a Trainer with `stall_timeout`.
+"""
 
 import math
 import random

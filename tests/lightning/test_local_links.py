@@ -42,7 +42,7 @@ def test_ranks_get_the_rows_of_all_in_each_exchange(rank_sockets, size, receiver
     expected = torch.randn(4, 3, size, generator=torch.Generator().manual_seed(0)).bfloat16()
 
     def gather_on_rank(rank):
-        links = LocalLinks(rank, rank_sockets[rank], 300)
+        links = LocalLinks(rank, rank_sockets[rank], lambda: 300, [0, 1, 2])
         return links, torch.stack([links.gather(torch.zeros_like(rows), rows[rank], receiver) for rows in expected])
 
     with ThreadPoolExecutor(3) as pool:
@@ -53,13 +53,14 @@ def test_ranks_get_the_rows_of_all_in_each_exchange(rank_sockets, size, receiver
 @pytest.mark.parametrize(
     ("break_link", "timeout_s", "reason"),
     [
-        (lambda link: link.shutdown(socket.SHUT_WR), 300, "a rank has ended"),
-        (lambda link: link.send((1 << 60).to_bytes(8)), 300, "different points of their programs"),
-        (lambda link: link.send((8).to_bytes(8) + b"half"), 0.01, "not answered in 0.01 s"),
+        (lambda link: link.shutdown(socket.SHUT_WR), 300, "rank 6 has ended"),
+        (lambda link: link.send((1 << 60).to_bytes(8)), 300, "rank 6 are at different points of their programs"),
+        (lambda link: link.send((8).to_bytes(8) + b"half"), 0.01, "no answer in 0.01 s from rank 6$"),
     ],
 )
 def test_a_failed_exchange_raises_and_ends_the_links(rank_sockets, break_link, timeout_s, reason):
-    links = LocalLinks(0, rank_sockets[0], timeout_s)
+    links = LocalLinks(0, rank_sockets[0], lambda: timeout_s, [4, 5, 6])
+    rank_sockets[1][0].send((8).to_bytes(8) + bytes(8))
     break_link(rank_sockets[2][0])
     for text in (reason, "an earlier exchange has failed"):
         with pytest.raises(dist.DistNetworkError, match=text):

@@ -4,7 +4,6 @@ import pickle
 import re
 import sys
 from copy import deepcopy
-from dataclasses import replace
 
 import pytest
 
@@ -14,7 +13,7 @@ from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import RobustDDP
 from byzflow_lightning.ddp.spawned_results import SpawnedResults
 from byzflow_lightning.reducer.step_audit import Record
-from tests.lightning.launcher_faults import RANKS, FaultCase, check_fault_outcome
+from tests.lightning.launcher_faults import FaultCase, check_fault_outcome
 
 CALLBACKS = ["RobustDDP", "RankWatch"]
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
@@ -75,19 +74,16 @@ def test_a_healthy_training_with_torchmetrics_logs_only_its_rule_and_its_verdict
 @linux_only
 def test_the_headline_tells_that_a_lost_rank_has_ended_the_run(tmp_path):
     output = check_fault_outcome(FaultCase("ddp", "dead rank"), tmp_path, runs_baseline=False)
-    healthy = Verdict(1, 4, RANKS, unit="step")
-    ended = replace(healthy, training={"ended early": "the cause"})
-    assert ended.lines()[0] in output
-    assert re.search(r"rank.* lost", output)
-    assert healthy.lines()[0].partition(": ")[2] not in output
+    assert "Verdict of steps 0 to 3: the run ended early, and 1 of 3 ranks stood out." in output
+    assert re.findall(r"suspect: rank (\d)", output) == ["1"]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("place", "step", "has_state"), [("step", 2, True), ("evaluation", 5, False)])
-def test_slurm_requeues_with_a_checkpoint_that_resumes(ordinary_run_reports, place, step, has_state):
+@pytest.mark.parametrize(("place", "step"), [("step", 2), ("evaluation", 5)])
+def test_slurm_requeues_with_a_checkpoint_that_resumes(ordinary_run_reports, place, step):
     job = ordinary_run_reports["requeued_jobs"][place]
     assert set(job["calls"]) == {"requeue 7"}
-    assert (job["saved step"], job["has state"], job["in time"]) == (step, has_state, True)
+    assert (job["saved step"], job["has state"], job["in time"]) == (step, True, True)
     assert job["first"] == {"steps": 5, "new steps": 5, "equal": True}
     assert job["second"]["steps"] == 10 > job["second"]["new steps"]
     assert job["second"]["equal"]

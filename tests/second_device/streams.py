@@ -1,5 +1,6 @@
 """The module `torch.second`: one device, whose streams do nothing but make the host wait."""
 
+import time
 from contextlib import contextmanager, nullcontext
 
 import torch
@@ -16,6 +17,11 @@ class Event:
 
     def record(self, stream=None):
         self.recorded_at = work.wait_count
+        self.time = time.perf_counter()
+
+    def elapsed_time(self, end):
+        assert end.query(), "a GPU has no time for an event that is not complete"
+        return 1e3 * (end.time - self.time)
 
     def query(self):
         return work.wait_count > self.recorded_at

@@ -14,12 +14,13 @@ from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning.ddp.checks import check_single_device_fit, check_strategy, is_single_device, lacks_other_ranks
 from byzflow_lightning.ddp.metrics import MetricRule
 from byzflow_lightning.ddp.spawned_results import register_callback
+from byzflow_lightning.ddp.stalls.last_step import keep_checkpoint_of_ranks
 from byzflow_lightning.ddp.strategy import MAX_ERRORS, RobustRanks
 from byzflow_lightning.ddp.subclasses import convert_launcher, convert_strategy
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.auto_choice import fill_defaults
 from byzflow_lightning.reducer.buffers.agreement import BufferRule
-from byzflow_lightning.reducer.checks import check_choice, check_positive_int
+from byzflow_lightning.reducer.checks import check_choice, check_positive_int, check_stall_timeout
 from byzflow_lightning.reducer.exchange.collectives import Trust
 from byzflow_lightning.reducer.plain_state import select_settings
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY
@@ -71,6 +72,9 @@ class RobustDDP(Callback):
         or more.
     allow_single_device : whether `fit` may run on one device, with a warning that nothing is protected. None allows
         it unless you give f. `validate`, `test` and `predict` always may.
+    stall_timeout : seconds without progress on any rank after which `fit` ends all ranks with a failing exit code. With
+        `OnExceptionCheckpoint`, a surviving rank first saves the last whole step. It must exceed the longest
+        compilation, checkpoint and hook. Default: a stall is only logged, after two minutes.
 
     Attributes
     ----------
@@ -92,6 +96,7 @@ class RobustDDP(Callback):
 
     _metric_rule: MetricRule = None
     _allows_single_device = False
+    _stall_timeout: float | None = None
 
     @accept_old_arguments(operator="aggregator", overlap="")
     def __init__(
@@ -110,10 +115,13 @@ class RobustDDP(Callback):
         allow_single_device: bool | None = None,
         exchangeable: bool | None = None,
         replay_every: int | None = None,
+        stall_timeout: float | None = None,
     ) -> None:
         super().__init__()
         check_positive_int("max_errors", max_errors)
         check_choice("metrics", metrics, "pooled", "trimmed")
+        check_stall_timeout(stall_timeout)
+        self._stall_timeout = stall_timeout
         self.reducer = RobustReducer(
             aggregator,
             f,
@@ -156,7 +164,12 @@ class RobustDDP(Callback):
         convert_launcher(strategy.launcher, self._key)
         strategy.reducer, strategy.max_errors = self.reducer, self.max_errors
         strategy._metric_rule = self._metric_rule or strategy._metric_rule
+        strategy._stall_timeout = self._stall_timeout
         strategy.connect(pl_module)
+
+    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        """Keep the checkpoint that spawned ranks have saved."""
+        keep_checkpoint_of_ranks(trainer)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state of the first format. In later checkpoints the strategy keeps it, and not this callback."""

@@ -61,7 +61,7 @@ class Requeue:
             self._run_handler()
 
     def run_if_overdue(self) -> None:
-        """Let rank 0 requeue in a long evaluation. The ranks cannot meet there, so it saves no aggregator's state."""
+        """Let rank 0 requeue in a long evaluation. The ranks cannot meet there, so it saves no sharded state."""
         if self._signal_time is None or not self._trainer.is_global_zero or is_sharded(self._trainer.strategy.model):
             return
         if time.monotonic() - self._signal_time > MAX_EVALUATION_WAIT_S:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from abc import ABC
 from collections.abc import Iterable
+from contextlib import nullcontext
 from functools import partial, wraps
 from os import PathLike
 from typing import TYPE_CHECKING, Any
@@ -32,16 +33,18 @@ from byzflow_lightning.ddp.metrics import MetricRule
 from byzflow_lightning.ddp.module_hooks import ModuleHooks
 from byzflow_lightning.ddp.reports import AuditLogger
 from byzflow_lightning.ddp.run_agreement import RunAgreement
+from byzflow_lightning.ddp.stalls.watch import StallWatch
 from byzflow_lightning.ddp.subclasses import convert_launcher, register_strategy_class
 from byzflow_lightning.packages import INSTALLED_PACKAGES
 from byzflow_lightning.reducer.buffers.agreement import BufferRule
-from byzflow_lightning.reducer.checks import check_choice, check_optimizers, check_positive_int
+from byzflow_lightning.reducer.checks import check_choice, check_optimizers, check_positive_int, check_stall_timeout
 from byzflow_lightning.reducer.exchange.collectives import Trust
 from byzflow_lightning.reducer.exchange.loss_scale import copy_scale, note_scaler
 from byzflow_lightning.reducer.faults.fault_log import begin_training, record_ending
 from byzflow_lightning.reducer.faults.lasting_error import is_group_error, is_lasting_error
 from byzflow_lightning.reducer.faults.reduction_monitor import WEIGH_EVERY_STEPS
 from byzflow_lightning.reducer.fsdp import is_sharded
+from byzflow_lightning.reducer.rendezvous import leave_other_ranks
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
@@ -98,6 +101,9 @@ class RobustRanks(Base):
     exchangeable : for "auto": whether all ranks read the same shuffled data. Only then does it exclude ranks; otherwise
         it clips and reports. None asks the loaders: True if a DistributedSampler shuffles one dataset over three ranks
         or more.
+    stall_timeout : seconds without progress on any rank after which `fit` ends all ranks with a failing exit code. With
+        `OnExceptionCheckpoint`, a surviving rank first saves the last whole step. It must exceed the longest
+        compilation, checkpoint and hook. Default: a stall is only logged, after two minutes.
     ddp : options of Lightning's DDPStrategy.
 
     Attributes
@@ -120,6 +126,8 @@ class RobustRanks(Base):
     reducer: RobustReducer
     max_errors: int
     _metric_rule: MetricRule = None
+    _stall_timeout: float | None = None
+    _stall_watch: StallWatch | None = None  # in `fit`
     _run: RunAgreement | None = None  # from `setup` to `teardown`; never in a process that only spawns the ranks
     _backward_tracker: BackwardTracker | None = None
     _fetching: Fetching | None = None
@@ -140,11 +148,14 @@ class RobustRanks(Base):
         metrics: MetricRule = None,
         exchangeable: bool | None = None,
         replay_every: int | None = None,
+        stall_timeout: float | None = None,
         **ddp: Any,
     ) -> None:
         super().__init__(**ddp)
         check_positive_int("max_errors", max_errors)
         check_choice("metrics", metrics, "pooled", "trimmed")
+        check_stall_timeout(stall_timeout)
+        self._stall_timeout = stall_timeout
         self.reducer = RobustReducer(
             aggregator,
             f,
@@ -175,7 +186,7 @@ class RobustRanks(Base):
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state without DDP's wrapper, whose hooks belong to this process. Each `fit` wraps anew."""
-        state = super().__getstate__() | {"_backward_tracker": None}
+        state = super().__getstate__() | {"_backward_tracker": None, "_stall_watch": None}
         for name, value in state.items():
             if isinstance(value, DistributedDataParallel):
                 state[name] = value.module
@@ -198,6 +209,7 @@ class RobustRanks(Base):
 
     def setup(self, trainer: Any) -> None:
         """Reject unsupported settings, and replace DDP's reduction."""
+        self._stop_stall_watch()
         if is_fit := trainer.state.fn == "fit":
             checks.check_strategy(self)
         super().setup(trainer)
@@ -227,6 +239,26 @@ class RobustRanks(Base):
             self._fetching.failures = self._failures
             if self._fetching.has_asked_samplers:
                 self.reducer._rule.log_choice()
+        if is_fit:
+            self._start_stall_watch(trainer)
+
+    def _start_stall_watch(self, trainer: Any) -> None:
+        watch = self._stall_watch = StallWatch(trainer, self.reducer.fault_log, self._list_unfit_ranks)
+        watch.judge.stall_timeout = self._stall_timeout
+        watch.time_waits(self._run, "agree_on_metrics")
+        if self._fetching is not None:
+            watch.time_waits(self._fetching, "vote_on_step")
+        if isinstance(self.model, DistributedDataParallel):
+            self.reducer._wrap_reduction(lambda reduce_bucket: partial(watch.send_bucket, reduce_bucket))
+
+    def _stop_stall_watch(self) -> None:
+        if self._stall_watch is not None:
+            self._stall_watch.stop(sys.exception())
+            self._stall_watch = None
+
+    def _list_unfit_ranks(self) -> set[int]:
+        diverged = {rank for check in self.reducer._step_ending.checks for rank in check.suspects}
+        return diverged | self.reducer.monitor.list_all_exclusions()
 
     def _create_run_agreement(self, trainer: Any) -> RunAgreement:
         world: Any = dist.group.WORLD
@@ -365,8 +397,9 @@ class RobustRanks(Base):
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Add the aggregator's state to a checkpoint. Every rank must call this."""
-        if "optimizer_states" in checkpoint and not self._has_left_others():
-            checkpoint["byzflow"] = self.reducer.state_dict()
+        if "optimizer_states" in checkpoint:
+            with leave_other_ranks() if self._has_left_others() else nullcontext():
+                checkpoint["byzflow"] = self.reducer.state_dict()
         super().save_checkpoint(checkpoint, *args, **kwargs)
 
     def barrier(self, *args: Any, **kwargs: Any) -> None:
@@ -401,6 +434,7 @@ class RobustRanks(Base):
 
     def teardown(self) -> None:
         """Log the verdict of a training, and restore the module's own hooks."""
+        self._stop_stall_watch()
         if self._run is not None:
             self._run.termination.raise_if_unanswered()  # the Trainer then calls this method again
         self._release_fetching()

@@ -10,6 +10,7 @@ from typing import Any
 
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.spawned_results import SpawnedResults
+from byzflow_lightning.ddp.stalls.last_step import keep_checkpoint_of_ranks
 from byzflow_lightning.packages import INSTALLED_PACKAGES
 from byzflow_lightning.reducer.faults.fault_log import keep_spawned_verdict
 
@@ -68,6 +69,14 @@ def convert_launcher(launcher: Any, callback_key: str = "") -> None:
 
 class _RecordLauncherMixin(ABC):  # noqa: B024  # the first base of launchers too: else none could be converted
     callback_key = ""
+
+    def launch(self, *args: Any, trainer: Any = None, **kwargs: Any) -> Any:
+        try:
+            return super().launch(*args, trainer=trainer, **kwargs)  # type: ignore[misc]
+        except BaseException:
+            if trainer is not None:
+                keep_checkpoint_of_ranks(trainer)
+            raise
 
     def get_extra_results(self, trainer: Any) -> dict[str, Any]:
         extra: dict[str, Any] = super().get_extra_results(trainer)  # type: ignore[misc]

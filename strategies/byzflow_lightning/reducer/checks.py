@@ -27,6 +27,12 @@ def check_positive_int(name: str, value: Any) -> None:
         raise SpecError(f"{name} must be an int >= 1, got {value!r}")
 
 
+def check_stall_timeout(seconds: Any) -> None:
+    is_number = isinstance(seconds, int | float) and not isinstance(seconds, bool)
+    if seconds is not None and not (is_number and 0 < seconds < float("inf")):
+        raise SpecError(f"stall_timeout must be a number of seconds > 0, or None to wait, got {seconds!r}")
+
+
 def check_reducer_options(aggregate_in: Any, buffers: Any, trust: Any, compare_every: Any) -> None:
     check_choice("aggregate_in", aggregate_in, "backward", "reduce")
     check_choice("buffers", buffers, "select", "median")

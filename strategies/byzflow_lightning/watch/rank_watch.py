@@ -17,8 +17,10 @@ from byzflow.common import torch_internals
 from byzflow.common.numerics import compute_norm
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.verdicts.verdict import Verdict
+from byzflow_lightning.ddp.stalls.last_step import keep_checkpoint_of_ranks
+from byzflow_lightning.ddp.stalls.watch import StallWatch, classify_ending
 from byzflow_lightning.internals import unwrap_fabric_module
-from byzflow_lightning.reducer.checks import check_positive_int
+from byzflow_lightning.reducer.checks import check_positive_int, check_stall_timeout
 from byzflow_lightning.reducer.exchange.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.exchange.replica import find_ddp_modules
 from byzflow_lightning.reducer.faults.fault_log import (
@@ -59,7 +61,7 @@ SAMPLE_SIZE = 256  # coordinates of each parameter that are compared
 LIVE_PARTS = frozenset({
     "fault_log", "_replay_log", "_replay_checks", "_hooks", "_early_hooks", "_exchanges", "_at_exit", "_replica_checks",
     "_reducer", "_ends_with_batch", "_group", "_scalers", "_device", "_parameters", "_is_loss_nan", "_norms",
-    "_sketches", "_samples",
+    "_sketches", "_samples", "_stall_watch",
 })  # fmt: skip
 
 
@@ -88,6 +90,9 @@ class RankWatch(Callback):
     replay_every : backward passes (>= 1) between replays, in which all ranks compute the same forward and backward
         pass. A device with other results is reported.
         With FSDP, they multiply seeded matrices, and so test only matrix products. Default: no replays.
+    stall_timeout : seconds without progress on any rank after which `fit` ends all ranks with a failing exit code. With
+        `OnExceptionCheckpoint`, a surviving rank first saves the last whole step. It must exceed the longest
+        compilation, checkpoint and hook. It needs a Trainer. Default: a stall is only logged, after two minutes.
 
     Attributes
     ----------
@@ -102,14 +107,23 @@ class RankWatch(Callback):
 
     _replay_log: ReplayLog | None = None
     _replay_checks: tuple[ReplayCheck, ...] = ()
+    _stall_timeout: float | None = None
+    _stall_watch: StallWatch | None = None  # within `fit`, unless RobustDDP has one
     _copied_suspects: Mapping[int, str] = {}  # those of the original, until a copy is attached
 
     def __init__(
-        self, every: int = 10, *, audit_file: str | PathLike[str] | None = None, replay_every: int | None = None
+        self,
+        every: int = 10,
+        *,
+        audit_file: str | PathLike[str] | None = None,
+        replay_every: int | None = None,
+        stall_timeout: float | None = None,
     ) -> None:
         super().__init__()
         check_positive_int("every", every)
+        check_stall_timeout(stall_timeout)
         self.every = every
+        self._stall_timeout = stall_timeout
         self._create_live_parts(FaultLog(audit_file), replay_every)
 
     def _create_live_parts(self, fault_log: FaultLog, replay_every: int | None) -> None:
@@ -149,6 +163,8 @@ class RankWatch(Callback):
         `group` has the ranks that train copies of the whole model. Default: all ranks.
         """
         torch_internals.check_torch(distributed=True)
+        if self._stall_timeout is not None and self.fault_log.trainer is None:
+            raise SpecError(f"stall_timeout={self._stall_timeout} needs a Trainer: set the group's timeout instead")
         self.detach()
         if self._exchanges is not None:
             self._exchanges.judge(max_pending=0)
@@ -228,6 +244,29 @@ class RankWatch(Callback):
                 begin_training(self.fault_log)
         self.fault_log.trainer = trainer
         self.attach(trainer.strategy.model)
+        self._start_stall_watch(trainer)
+
+    def _start_stall_watch(self, trainer: Any) -> None:
+        self._stop_stall_watch()
+        watch = getattr(trainer.strategy, "_stall_watch", None)
+        if watch is None:
+            watch = self._stall_watch = StallWatch(trainer, self.fault_log, self._list_diverged_ranks)
+        if self._stall_timeout is not None:
+            if watch.judge.stall_timeout not in (None, self._stall_timeout):
+                raise SpecError("RankWatch and RobustDDP got different values of stall_timeout: remove one")
+            watch.judge.stall_timeout = self._stall_timeout
+
+    def _stop_stall_watch(self, error: BaseException | None = None) -> None:
+        if self._stall_watch is not None:
+            self._stall_watch.stop(error)
+            self._stall_watch = None
+
+    def _list_diverged_ranks(self) -> set[int]:
+        return {rank for check in self._replica_checks for rank in check.suspects}
+
+    def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Stop watching for stalls, also if a Tuner has ended the run before its loops."""
+        self._stop_stall_watch()
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
         """Note the step, which is over by the end of the batch. Let the user's gradient hooks run first."""
@@ -243,10 +282,13 @@ class RankWatch(Callback):
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Report the error that ends the training on this rank."""
+        self._stop_stall_watch(exception)
+        keep_checkpoint_of_ranks(trainer)
         if self._at_exit is not None:
             self._at_exit()
         if self._hooks:
-            self.fault_log.report_fatal_error(exception)
+            if classify_ending(exception) != "stopped":
+                self.fault_log.report_fatal_error(exception)
             record_ending(self.fault_log, exception)
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
@@ -346,6 +388,8 @@ class RankWatch(Callback):
 
     @hide_collectives
     def _end_backward(self) -> None:
+        if self._stall_watch is not None:
+            self._stall_watch.end_own_backward()
         self.fault_log.note_backward()
         self._compare_ranks(self.fault_log.step)
         for check in self._replica_checks:

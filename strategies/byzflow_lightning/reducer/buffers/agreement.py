@@ -157,7 +157,8 @@ class BufferAgreement:
         """Return the history of the statistics. It is complete if all ranks call this, and no rank waits for ever."""
         if not self._takes_means():
             return {}
-        if self._mean.is_sharded() and dist.is_initialized() and not rendezvous.is_in_signal_handler():
+        may_gather = self._mean.is_sharded() and dist.is_initialized() and not rendezvous.IS_ALONE.get()
+        if may_gather and not rendezvous.is_in_signal_handler():
             self._history_copies += 1
             key = f"{self._store_key}/{self._agreements}/{self._history_copies}"
             if rendezvous.wait_for_ranks(key, self.group.size()):

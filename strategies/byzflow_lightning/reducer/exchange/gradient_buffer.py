@@ -18,6 +18,7 @@ from torch.autograd.graph import get_gradient_edge
 from torch.optim import Optimizer
 
 from byzflow import Aggregation, Operator
+from byzflow.aggregation.rank_checks import list_undeclared_keys
 from byzflow.common.numerics import BLOCK_ELEMENTS, compute_sum
 from byzflow.common.torch_internals import copy_tensors, flatten_tensors
 from byzflow.engine.extras import PerRow
@@ -30,6 +31,7 @@ from byzflow_lightning.reducer.exchange.placements import aggregate_placed
 from byzflow_lightning.reducer.exchange.rank_history import fit_state, keep_exclusions
 from byzflow_lightning.reducer.gathers import gather_on_host, round_up_to_multiple
 from byzflow_lightning.reducer.host.copies import HostCopy
+from byzflow_lightning.reducer.rendezvous import IS_ALONE
 from byzflow_lightning.reducer.step_audit import StepAudit, is_mostly_padding
 
 MAX_JOINED_SIZE = 1 << 14  # coordinates; a copy of a smaller gradient takes less time than a call for it
@@ -303,6 +305,9 @@ class GradientBuffer:
         """Return the aggregator's state on the CPU, complete on rank 0 only. Every rank must call this."""
         has_pending_state = self.pending is not None and not self.is_unwanted
         state = dict(self._next_state if has_pending_state else self.state)
+        if IS_ALONE.get() and self.is_sharded and self.vector_names & state.keys():  # other ranks hold the rest
+            undeclared_keys = list_undeclared_keys(self._aggregator, state)
+            return {name: state[name] for name in state.keys() - undeclared_keys - self.vector_names}
         for name, value in state.items():
             if name in self.vector_names:
                 state[name] = self._gather_state_entry(value)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -22,6 +22,7 @@ from byzflow.common.fault_file import (
     COMMON_FAILURE,
     DIFFERS,
     EXCLUDED,
+    LOST,
     RARE_SAMPLE,
     REPLAY_BITS,
     RETURNED,
@@ -64,6 +65,9 @@ QUIET_STEPS = 200
 MAX_LOGGED_CHANGES = 8
 NO_GRADIENT = "no rank had a usable gradient"
 CHECK_DEVICE = "if this repeats, test or replace the device"
+CHECK_HOST = "read its stack in stalls.txt, and check its host, its memory and its data source"
+CHECK_SPEED = "Next: compare the batch sizes, loaders, hosts and devices. A slow rank is no suspect."
+MAX_DELAYS = 2
 TWO_RANKS = "Two ranks have no majority, so wrong labels or wrongly scaled inputs can go unnoticed: use three or more."
 
 
@@ -84,6 +88,7 @@ class FaultLog:
     _earlier_record: Record | None = None  # of the trainings before this one
     _clipped_steps: Mapping[int, int] = {}  # by rank
     _skip_reasons: frozenset[str] = frozenset()
+    _delays: Sequence[str] = ()  # a sentence for each slow rank
     _ending = ""  # the error that ended this training
     _spawned_verdict: Verdict | None = None  # in a process that only spawns the ranks, or in a copy
     _uuids: Mapping[int, str] = {}  # of the GPUs, by rank: under SLURM, each task calls its own cuda:0
@@ -177,7 +182,9 @@ class FaultLog:
             )
             self._write_fault(dist.get_rank(), "error", f"it ends the run with {text}", advice, self.step)
 
-    def _write_fault(self, rank: int, kind: str, evidence: str, advice: str, step: int) -> None:
+    def _write_fault(
+        self, rank: int, kind: str, evidence: str, advice: str, step: int, path: Path | None = None
+    ) -> None:
         if kind == NONFINITE and kind in self._failures and rank in self._failures[kind].alike:
             return
         last_step, repeats = self._episodes.get((rank, kind), (-1, 0))
@@ -211,12 +218,10 @@ class FaultLog:
         earlier = [other for other in self._faults if (other.rank, other.kind) == (rank, kind)]
         self._faults = (*(other for other in self._faults if other not in earlier[1:]), fault)
         log.warning("%s", fault.line())
-        self._append_to_file(fault)
+        if self.file is not None or self.trainer is not None:
+            self._append_to_file(fault, path or find_fault_file(self))
 
-    def _append_to_file(self, fault: Fault) -> None:
-        if self.file is None and self.trainer is None:
-            return
-        path = self.file or _find_log_folder(self.trainer) / FILE_NAME
+    def _append_to_file(self, fault: Fault, path: Path) -> None:
         try:
             append_fault(path, fault)
             notice = f"see all faults with: byzflow audit {path}"
@@ -230,6 +235,27 @@ class FaultLog:
 def simulate_ranks(fault_log: FaultLog, n: int, device: torch.device) -> None:
     """Let a log report on n workers in this process, in place of `attach`."""
     fault_log._places = dict.fromkeys(range(n), ("simulated", str(device)))
+
+
+def find_fault_file(fault_log: FaultLog) -> Path:
+    return fault_log.file or _find_log_folder(fault_log.trainer) / FILE_NAME
+
+
+def list_hosts(fault_log: FaultLog) -> dict[int, str]:
+    return {rank: host for rank, (host, _) in fault_log._places.items()}
+
+
+def describe_rank(fault_log: FaultLog, rank: int) -> str:
+    return name_rank(rank, *fault_log._places.get(rank, ("?", "?")))
+
+
+def report_lost_rank(fault_log: FaultLog, rank: int, evidence: str, path: Path) -> None:
+    """Report the rank for which a failed job has waited. Any rank may write this, since rank 0 may be the lost one."""
+    fault_log._write_fault(rank, LOST, evidence, CHECK_HOST, fault_log.step, path)
+
+
+def note_delays(fault_log: FaultLog, delays: Sequence[str]) -> None:
+    fault_log._delays = delays
 
 
 def count_suspects(fault_log: FaultLog) -> int:
@@ -337,6 +363,7 @@ def begin_training(fault_log: FaultLog, record: Record | None = None) -> None:
     fault_log._skip_reasons = frozenset()
     fault_log._resumed_step = None
     fault_log._earlier_record = deepcopy(record)
+    fault_log._delays = ()
     fault_log._ending = ""
 
 
@@ -406,7 +433,7 @@ def judge_ranks(
     reported = {fault.rank for fault in fault_log._faults if fault.kind != REPLAY_BITS}
     for rank, evidence in (jumps or {}).items():
         if rank not in reported:
-            findings.insert(0, Finding(name_rank(rank, *fault_log._places[rank]), SUSPECT, evidence))
+            findings.insert(0, Finding(describe_rank(fault_log, rank), SUSPECT, evidence))
             advice = f"Next, for rank {rank}: look for a rare sample in its data; {CHECK_DEVICE}."
     training = _describe_training(fault_log, record, excuses)
     is_compared = is_compared and len(fault_log._places) >= min_compared_ranks
@@ -463,6 +490,9 @@ def _describe_training(fault_log: FaultLog, record: Record, excuses: Mapping[str
         training["clipped"] = f"Gradients that were clipped to less than half: {counts}."
     if notice := next(filter(None, fault_log._replica_differences.values()), ""):
         training["replicas"] = f"The replicas still differ. The log reported in {notice}."
+    if delays := fault_log._delays:
+        rest = [f"{len(delays) - MAX_DELAYS} more ranks were slow."] if len(delays) > MAX_DELAYS else []
+        training["delays"] = " ".join([*delays[:MAX_DELAYS], *rest, CHECK_SPEED])
     if fault_log._ending:
         training["ended early"] = fault_log._ending
     if fault_log._replay_coverage is not None:

@@ -2,22 +2,52 @@
 
 from __future__ import annotations
 
+import dis
 import re
+from types import CodeType
 
 import torch
 import torch.distributed as dist
+
+from byzflow.common.torch_internals import BLOCKING_COLLECTIVES
 
 RESTART = (
     "look for a label or an index out of range in this rank's data (CUDA_LAUNCH_BLOCKING=1 shows the line), else test "
     "the device; then resume from a checkpoint"
 )
+MAX_CAUSES = 8
 
 
 def is_group_error(error: BaseException) -> bool:
-    """Return whether an error is one of the process group, such as a timeout, and so no failure of this rank."""
+    """Return whether an error or its cause comes from a wait for other ranks, and so is no failure of this rank."""
+    for _ in range(MAX_CAUSES):
+        if isinstance(error, RuntimeError) and _comes_from_group(error):
+            return True
+        if error.__cause__ is None:
+            break
+        error = error.__cause__
+    return False
+
+
+def _comes_from_group(error: RuntimeError) -> bool:
     if isinstance(error, dist.DistError):
         return True
-    return isinstance(error, RuntimeError) and re.search(r"\bgloo/|\bGloo\b|\bNCCL\b", str(error)) is not None
+    if re.search(r"\bgloo/|\bGloo\b|\bNCCL\b", str(error)):  # DDP also waits in compiled code, which has no frame
+        return True
+    entry = error.__traceback__
+    while entry is not None and entry.tb_next is not None:
+        entry = entry.tb_next
+    return entry is not None and is_collective_wait(entry.tb_frame.f_code, entry.tb_lasti)
+
+
+def is_collective_wait(code: CodeType, offset: int) -> bool:
+    """Return whether the innermost frame of a stack, at this instruction, awaits a collective operation."""
+    if code.co_name in BLOCKING_COLLECTIVES:
+        return True
+    instructions = [instruction for instruction in dis.get_instructions(code) if instruction.offset <= offset]
+    loads = [instruction for instruction in instructions if instruction.opname.startswith("LOAD")]
+    calls_wait = bool(loads) and loads[-1].argval == "wait"  # as in `work.wait()`; Python's own waits have frames
+    return calls_wait and not instructions[-1].opname.startswith("RAISE")
 
 
 def is_lasting_error(error: BaseException, device: torch.device) -> bool:

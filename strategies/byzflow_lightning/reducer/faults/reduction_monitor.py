@@ -337,7 +337,10 @@ class ReductionMonitor:
 
     def is_rank_excluded(self) -> bool:
         """Return whether the user, a replay or the aggregator has excluded this rank."""
-        return dist.get_rank() in self._excluded.union(self._excluded_devices, self._exclusions.ranks)
+        return dist.get_rank() in self.list_all_exclusions()
+
+    def list_all_exclusions(self) -> set[int]:
+        return {*self._excluded, *self._excluded_devices, *self._exclusions.ranks}
 
     def may_own_shard(self) -> bool:
         """Return whether this rank is neither excluded nor known to have aggregated a shard wrongly."""

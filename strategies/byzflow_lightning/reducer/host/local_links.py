@@ -12,7 +12,7 @@ import socket
 import struct
 import sys
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from typing import Any
 
@@ -21,6 +21,7 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.common.name_lists import join_names
 from byzflow.common.torch_internals import get_group_timeout
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.host.side_group import compute_maximum
@@ -38,10 +39,15 @@ _LINKS: weakref.WeakKeyDictionary[dist.ProcessGroup, LocalLinks | None] = weakre
 
 
 class LocalLinks:
-    """The connections of one rank to all others of its group."""
+    """The connections of one rank to all others of its group. Errors name them by their `global_ranks`."""
 
-    def __init__(self, rank: int, sockets: Sockets, timeout_s: float) -> None:
-        self._rank, self._sockets, self._timeout_s = rank, sockets, timeout_s
+    def __init__(
+        self, rank: int, sockets: Sockets, get_timeout_s: Callable[[], float], global_ranks: list[int]
+    ) -> None:
+        self._rank = rank
+        self._sockets = sockets
+        self._get_timeout_s = get_timeout_s
+        self._names = {link: f"rank {global_ranks[other]}" for other, link in sorted(sockets.items())}
         stack = ExitStack()
         for link in sockets.values():
             stack.enter_context(link).setblocking(False)
@@ -70,11 +76,14 @@ class LocalLinks:
             table = view_as_bytes(rows).numpy().reshape(len(outgoing), len(own))
             table[self._rank] = own
             unfilled = {link: [memoryview(lengths[rank]), table[rank].data] for rank, link in self._sockets.items()}
+        timeout_s = self._get_timeout_s()
         try:
             while unsent or unfilled:
-                _transfer_parts(unsent, unfilled, self._timeout_s)
-                if any(other != length for other in lengths.values()):
-                    raise ConnectionError("the ranks are at different points of their programs")
+                self._transfer_parts(unsent, unfilled, timeout_s)
+                for rank, other_length in lengths.items():
+                    if other_length != length:
+                        name = self._names[self._sockets[rank]]
+                        raise ConnectionError(f"this rank and {name} are at different points of their programs")
         except BaseException as error:
             self._close()  # the rest of a message would be read as the next one
             if isinstance(error, OSError):
@@ -82,28 +91,35 @@ class LocalLinks:
             raise
         return rows
 
+    def _transfer_parts(self, unsent: Parts, unfilled: Parts, timeout_s: float) -> None:
+        """Wait until some links are ready, and move as many bytes as they take or have."""
+        poll, links = select.poll(), {link.fileno(): link for link in (*unsent, *unfilled)}
+        if -1 in links:
+            raise ConnectionError("an earlier exchange has failed")
+        for number, link in links.items():
+            poll.register(number, select.POLLOUT * (link in unsent) | select.POLLIN * (link in unfilled))
+        if not (events := poll.poll(min(1e3 * timeout_s, MAX_POLL_MS))):
+            silent = [name for link, name in self._names.items() if link in (unfilled or unsent)]
+            raise TimeoutError(f"no answer in {timeout_s:g} s from {join_names(silent, MAX_RANKS)}")
+        for link in (links[number] for number, _ in events):
+            try:
+                _move_bytes(link, unsent, unfilled)
+            except ConnectionError:
+                raise ConnectionError(f"{self._names[link]} has ended, or has left the exchange") from None
 
-def _transfer_parts(unsent: Parts, unfilled: Parts, timeout_s: float) -> None:
-    """Wait until some links are ready, and move as many bytes as they take or have."""
-    poll, links = select.poll(), {link.fileno(): link for link in (*unsent, *unfilled)}
-    if -1 in links:
-        raise ConnectionError("an earlier exchange has failed")
-    for number, link in links.items():
-        poll.register(number, select.POLLOUT * (link in unsent) | select.POLLIN * (link in unfilled))
-    if not (events := poll.poll(min(1e3 * timeout_s, MAX_POLL_MS))):
-        raise TimeoutError(f"a rank has not answered in {timeout_s:g} s")
-    for link in (links[number] for number, _ in events):
-        with suppress(BlockingIOError):
-            if link in unsent:
-                _remove_bytes(unsent, link, link.sendmsg(unsent[link], (), socket.MSG_NOSIGNAL))
-        with suppress(BlockingIOError):
-            if link in unfilled:
-                _remove_bytes(unfilled, link, link.recvmsg_into(unfilled[link])[0])
+
+def _move_bytes(link: socket.socket, unsent: Parts, unfilled: Parts) -> None:
+    with suppress(BlockingIOError):
+        if link in unsent:
+            _remove_bytes(unsent, link, link.sendmsg(unsent[link], (), socket.MSG_NOSIGNAL))
+    with suppress(BlockingIOError):
+        if link in unfilled:
+            _remove_bytes(unfilled, link, link.recvmsg_into(unfilled[link])[0])
 
 
 def _remove_bytes(parts: Parts, link: socket.socket, count: int) -> None:
     if not count:
-        raise ConnectionError("a rank has ended")
+        raise ConnectionError
     length, data = parts.pop(link)
     if count < len(length) + len(data):
         parts[link] = [length[count:], data[max(0, count - len(length)) :]]
@@ -126,7 +142,12 @@ def _open_links(group: dist.ProcessGroup, device: torch.device) -> LocalLinks | 
             if compute_maximum(has_failed, group, device):
                 return None
         stack.pop_all()
-    return LocalLinks(group.rank(), sockets, get_group_timeout(group, device).total_seconds())
+    reference = weakref.ref(group)  # the links live as long as the group
+
+    def get_timeout_s() -> float:
+        return get_group_timeout(reference(), device).total_seconds()
+
+    return LocalLinks(group.rank(), sockets, get_timeout_s, dist.get_process_group_ranks(group))
 
 
 def _connect_ranks(prefix: str, rank: int, n: int, sockets: Sockets, stack: ExitStack) -> Iterator[bool]:

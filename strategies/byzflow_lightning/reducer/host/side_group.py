@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from byzflow.common.torch_internals import get_default_store, get_group_timeout
+from byzflow.common.torch_internals import get_default_store, get_group_timeout, set_backend_timeout
 from byzflow.errors import format_error
 
 log = getLogger("byzflow_lightning")
@@ -32,7 +32,10 @@ def get_side_group(group: dist.ProcessGroup, device: torch.device) -> Any:
     """Return a backend of gloo with the ranks of a group, or None on all of them. Every rank must call this."""
     if group not in _SIDE_GROUPS:
         _SIDE_GROUPS[group] = _open_side_group(group, device)
-    return _SIDE_GROUPS[group]
+    side_group = _SIDE_GROUPS[group]
+    if side_group is not None:  # the program may have set another timeout
+        set_backend_timeout(side_group, get_group_timeout(group, device))
+    return side_group
 
 
 def _open_side_group(group: dist.ProcessGroup, device: torch.device) -> Any:

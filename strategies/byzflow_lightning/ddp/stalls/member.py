@@ -1,0 +1,120 @@
+"""The part of each rank in the watch: it posts its place in each beat, and answers the requests of the judge."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from threading import Event, Thread
+
+from msgspec.structs import replace
+
+from byzflow_lightning.ddp.stalls.last_step import LastStep
+from byzflow_lightning.ddp.stalls.store import Post, Status, StoreClient, start_thread
+
+MIN_BEAT_S = 1.0
+MAX_POSTS_PER_S = 150  # of all ranks together, since rank 0 may serve the store
+ANSWER_BEATS = 4  # after which a rank or the store counts as silent
+MIN_POLL_S = 0.002
+
+
+class Member:
+    """`make_post(is_detailed)` describes this rank. All times leave out a pause of this process, as in a debugger."""
+
+    def __init__(
+        self, rank: int, n: int, client: StoreClient, make_post: Callable[[bool], Post], last_step: LastStep
+    ) -> None:
+        self.rank = rank
+        self.client = client
+        self._make_post = make_post
+        self._last_step = last_step
+        self.beat_s = max(MIN_BEAT_S, n / MAX_POSTS_PER_S)
+        self.answer_s = ANSWER_BEATS * self.beat_s
+        self.wakeup = Event()
+        self.status = Status()
+        self.posts: dict[int, Post] = {}  # of all ranks, if this one is the judge
+        self.answered = 0
+        self.clock_s = 0.0
+        self._progress_at = self._status_at = self._reply_at = 0.0  # the times of their last changes
+        self._progress = (0, 0)
+        self._replies = 0
+        self._digest = ""
+        self._task: Thread | None = None
+
+    @property
+    def idle_s(self) -> float:
+        """The time since any rank made progress. Without the store, only this rank's counts."""
+        return self.clock_s - self._progress_at
+
+    @property
+    def is_isolated(self) -> bool:
+        return self.client.has_failed or self.clock_s - self._reply_at >= self.answer_s
+
+    def run_beat(self, pause_s: float) -> None:
+        start = time.monotonic()
+        self.wakeup.wait(pause_s)
+        self.wakeup.clear()
+        post = self._make_post(self.status.request == "stack")
+        post.answered = self.answered
+        post.digest = self._digest
+        self._exchange_posts(post)
+        self.clock_s += min(time.monotonic() - start, 3 * self.beat_s)
+        progress = (post.progress, self.status.progress)
+        if progress != self._progress:
+            self._progress = progress
+            self._progress_at = self.clock_s
+        self._answer_request()
+
+    def _exchange_posts(self, post: Post) -> None:
+        client, status = self.client, self.status
+        is_judge_silent = self.clock_s - self._status_at >= self.answer_s
+        may_replace = is_judge_silent and status.request in ("", "stack")  # a checkpoint may hold the GIL
+        claim = None
+        if status.judge == self.rank:
+            progress = sum(other.progress for other in self.posts.values())
+            claim = replace(status, beat=status.beat + 1, progress=progress % 2**62)
+        elif may_replace or self.rank == 0:
+            claim = replace(status, judge=self.rank, beat=status.beat + 1, request="")
+        client.exchange(post, claim, status.beat if may_replace else -1, self.beat_s)
+        if client.replies != self._replies:
+            self._replies = client.replies
+            self._reply_at = self.clock_s
+            if client.status.beat != status.beat:
+                self._status_at = self.clock_s
+            if client.status.judge == self.rank == status.judge:  # a late reply may lack the present request
+                self.status = replace(status, beat=client.status.beat, progress=client.status.progress)
+            else:
+                self.status = client.status
+            self.posts = client.posts
+        elif self.is_isolated:
+            self.posts = {self.rank: post}
+
+    def _answer_request(self) -> None:
+        status = self.status
+        if status.number == self.answered or (self._task is not None and self._task.is_alive()):
+            return
+        if status.request == "digest" or (status.request == "save" and status.saver == self.rank):
+            self._task = start_thread(lambda: self._run_task(status))  # a device or a disk may never return
+        else:
+            self.answered = status.number
+            self.wakeup.set()
+
+    def _run_task(self, status: Status) -> None:
+        try:
+            if status.request == "digest":
+                self._digest = self._last_step.compute_digest()
+            else:
+                self._last_step.save()
+        finally:
+            self.answered = status.number
+            self.wakeup.set()
+
+    def wait_until(self, is_done: Callable[[], bool], timeout_s: float) -> bool:
+        """Run beats, at first in quick succession. Return whether the condition holds within the timeout."""
+        deadline = self.clock_s + timeout_s
+        pause_s = MIN_POLL_S
+        while not is_done():
+            if self.clock_s >= deadline:
+                return False
+            self.run_beat(pause_s)
+            pause_s = min(1.5 * pause_s, self.beat_s / 4)
+        return True

@@ -1,0 +1,112 @@
+"""Where the ranks are, and which of them the others wait for."""
+
+from __future__ import annotations
+
+import sysconfig
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from types import CodeType, FrameType
+from typing import NamedTuple
+
+from byzflow.errors import sanitize_line
+from byzflow_lightning.ddp.stalls.store import Post
+from byzflow_lightning.internals import FIT_METHOD
+from byzflow_lightning.reducer.faults.lasting_error import is_collective_wait
+
+MAX_FRAMES = 60
+MAX_LINE_CHARS = 300
+MAX_PLACE_CHARS = 120
+LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), "<frozen", str(Path(__file__).parents[2]))
+LIBRARY_PACKAGES = {"torch", "lightning", "pytorch_lightning", "lightning_fabric", "torchmetrics", "byzflow"}
+WAITING_MODULES = (
+    "torch.distributed.",
+    "torch.nn.parallel.",
+    "byzflow_lightning.reducer.host.",
+    "byzflow_lightning.reducer.rendezvous",
+)
+
+
+class Frame(NamedTuple):
+    module: str
+    code: CodeType
+    line: int
+    offset: int
+
+    def __str__(self) -> str:
+        return f"{self.code.co_filename}:{self.line} in {self.code.co_name}"
+
+
+def list_frames(frame: FrameType | None, error: BaseException | None) -> list[Frame]:
+    """Return the frames of an error, or else those above a running frame, with the innermost one last."""
+    frames = []
+    entry = None if error is None else error.__traceback__
+    while entry is not None:
+        frames.append(_copy_frame(entry.tb_frame, entry.tb_lineno, entry.tb_lasti))
+        entry = entry.tb_next
+    while error is None and frame is not None and frame.f_code.co_name != FIT_METHOD:  # launchers differ above it
+        frames.insert(0, _copy_frame(frame, frame.f_lineno, frame.f_lasti))
+        frame = frame.f_back
+    return frames
+
+
+def _copy_frame(frame: FrameType, line: int, offset: int) -> Frame:
+    return Frame(str(frame.f_globals.get("__name__")), frame.f_code, line, offset)
+
+
+def find_user_line(frames: list[Frame]) -> str:
+    """Return the innermost line of the user's program, or else of an installed package, or else the innermost one."""
+    foreign = [frame for frame in frames if frame.module.partition(".")[0] not in LIBRARY_PACKAGES]
+    installed = [frame for frame in foreign if "-packages" in frame.code.co_filename]
+    own = [frame for frame in foreign if frame not in installed]
+    own = [frame for frame in own if not frame.code.co_filename.startswith(LIBRARY_FOLDERS)]
+    frame = (own or installed or frames)[-1]
+    return f"{Path(frame.code.co_filename).name}:{frame.line} in {frame.code.co_name}"
+
+
+def is_waiting(frame: Frame, has_own_gradients: bool) -> bool:
+    """Return whether the innermost frame of a rank waits for other ranks."""
+    if frame.module.startswith("torch.autograd"):  # DDP waits there, after the backward pass
+        return has_own_gradients
+    return frame.module.startswith(WAITING_MODULES) or is_collective_wait(frame.code, frame.offset)
+
+
+def describe_place(post: Post) -> str:
+    phase = sanitize_line(post.phase, MAX_PLACE_CHARS)
+    return f"step {post.step} ({phase}), at {sanitize_line(post.line, MAX_PLACE_CHARS)}"
+
+
+def find_missing_ranks(posts: Mapping[int, Post], silent: Collection[int], has_stalled: bool) -> dict[int, str]:
+    """Return the evidence against each rank for which the others wait. Without a stall, a rank may only be late."""
+    leavers = [rank for rank, post in posts.items() if post.state == "error"]
+    if 0 < 2 * len(leavers) <= len(posts):
+        errors = {rank: sanitize_line(posts[rank].error, MAX_PLACE_CHARS) for rank in leavers}
+        return {rank: f"it has raised {errors[rank]} in {describe_place(posts[rank])}" for rank in leavers}
+    if silent:
+        cause = "it does not answer, so it is dead, stopped, cut off or holding the GIL"
+        return {rank: f"{cause}; it was last seen in {describe_place(posts[rank])}" for rank in sorted(silent)}
+    if not has_stalled:
+        return {}
+    running = [rank for rank, post in posts.items() if post.state == "running"]
+    busy = [rank for rank in running if not posts[rank].is_waiting]
+    if 0 < 2 * len(busy) <= len(posts):
+        return {rank: f"the others wait for it, and it is in {describe_place(posts[rank])}" for rank in busy}
+    if any(post.state in ("error", "stopped") for post in posts.values()):  # the others may wait for that rank
+        return {}
+    places = {rank: (post.step, post.phase, post.line) for rank, post in posts.items()}
+    usual_place, count = Counter(places.values()).most_common(1)[0]
+    if 2 * count <= len(posts):
+        return {}
+    strays = [rank for rank, place in places.items() if place != usual_place]
+    return {rank: f"it is at another place than most ranks, in {describe_place(posts[rank])}" for rank in strays}
+
+
+def format_stacks(posts: Mapping[int, Post], silent: Collection[int]) -> str:
+    """Return the stacks of all ranks. Equal ones stand once, and the rarest come first."""
+    groups = defaultdict(list)
+    for rank, post in posts.items():
+        age = "an old stack, from before it stopped answering; " if rank in silent else ""
+        lines = [sanitize_line(line, MAX_LINE_CHARS) for line in post.stack[-MAX_FRAMES:]]
+        groups["\n    ".join([age + describe_place(post), *lines])].append(rank)
+    ordered = sorted(groups.items(), key=lambda group: len(group[1]))
+    return "".join(f"  ranks {ranks}: {text}\n" for text, ranks in ordered)

@@ -1,0 +1,180 @@
+"""Connects the watch for hung, dead and slow ranks to one `fit` of a Trainer. It adds no collective call to a step."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Collection
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+
+from byzflow.common.torch_internals import get_default_store
+from byzflow.errors import format_error
+from byzflow_lightning import internals
+from byzflow_lightning.ddp.hooks import Hook, Method, do_nothing, restore_attribute, set_attribute
+from byzflow_lightning.ddp.loader_workers import is_worker_death
+from byzflow_lightning.ddp.stalls import stacks
+from byzflow_lightning.ddp.stalls.judge import Judge
+from byzflow_lightning.ddp.stalls.last_step import LastStep, skip_exception_checkpoints
+from byzflow_lightning.ddp.stalls.member import Member
+from byzflow_lightning.ddp.stalls.processes import LocalRanks, identify_process
+from byzflow_lightning.ddp.stalls.slow_ranks import BACKWARD, DATA, FORWARD, WAIT, StepTimer
+from byzflow_lightning.ddp.stalls.store import Post, State, StoreClient, start_thread
+from byzflow_lightning.reducer.faults.fault_log import FaultLog, find_fault_file, gather_texts
+from byzflow_lightning.reducer.faults.lasting_error import is_group_error
+
+MAX_TEXT_BYTES = 400
+CLEANUP_S = 5.0  # for rank 0's own hooks after an error, before Lightning's launcher kills it
+
+
+def classify_ending(error: BaseException | None) -> State:
+    if not isinstance(error, Exception):
+        return "stopped"
+    if is_group_error(error):
+        return "failed"
+    is_terminated = is_worker_death(error) and "signal: Terminated" in str(error)  # launchers signal workers too
+    return "stopped" if is_terminated else "error"
+
+
+class StallWatch:
+    """Watches from its creation until the Trainer's loops end, or until `stop`. Every rank must create it."""
+
+    def __init__(self, trainer: Any, fault_log: FaultLog, list_unfit_ranks: Callable[[], Collection[int]]) -> None:
+        self._trainer = trainer
+        self._thread_id = threading.get_ident()
+        self._error: BaseException | None = None
+        self._wrapped: list[tuple[Any, str]] = []
+        self._last_step = LastStep(trainer, list_unfit_ranks)
+        self.timer = StepTimer(trainer.strategy.root_device)
+        own_file = find_fault_file(fault_log)
+        texts = [secrets.token_hex(8), str(own_file), identify_process(os.getpid())]
+        claims = gather_texts(texts, MAX_TEXT_BYTES, dist.group.WORLD, trainer.strategy.root_device)
+        nonce, first_file, _ = claims[0]  # the store may outlive a restart of the ranks
+        fault_file = Path(first_file) if os.path.isdir(os.path.dirname(first_file)) else own_file
+        rank, n = dist.get_rank(), len(claims)
+        client = StoreClient(get_default_store(), f"byzflow/stalls/{nonce}", rank, n)
+        self._member = Member(rank, n, client, self._make_post, self._last_step)
+        local = LocalRanks([process for *_, process in claims])
+        self.judge = Judge(self._member, self._last_step, fault_log, fault_file, local)
+        self._wrap_trainer()
+        self._thread = start_thread(self.judge.run)
+
+    def time_waits(self, owner: Any, name: str) -> None:
+        """Let the time in a method count as a wait for other ranks."""
+        self._wrap_method(owner, name, partial(self.timer.run_part, WAIT))
+
+    def end_own_backward(self) -> None:
+        """Note that this rank has its gradients. The rest of the backward pass waits for the others."""
+        if self.timer.part == BACKWARD:
+            self.timer.enter_part(WAIT)
+
+    def send_bucket(self, send: Method, bucket: Any) -> Any:
+        if bucket.is_last():
+            self.end_own_backward()
+        return send(bucket)
+
+    def stop(self, error: BaseException | None = None) -> None:
+        """Tell the others how this rank leaves. After an error of the group, wait until the lost rank is named."""
+        if self.judge.state != "running":
+            return
+        self._error = error
+        self.judge.state = classify_ending(error)
+        self._member.wakeup.set()
+        # A launcher now signals all ranks, and Lightning's handler would communicate.
+        holds_signal = self.judge.state == "failed" and threading.current_thread() is threading.main_thread()
+        handler = signal.signal(signal.SIGTERM, do_nothing) if holds_signal else None
+        try:
+            self._thread.join()
+        finally:
+            if handler is not None:
+                signal.signal(signal.SIGTERM, handler)
+            self._member.client.close()
+            self._error = None
+            while self._wrapped:
+                restore_attribute(*self._wrapped.pop())
+        if self.judge.saves_last_step and self.judge.state == "failed":
+            skip_exception_checkpoints(self._trainer)
+
+    def _wrap_trainer(self) -> None:
+        trainer = self._trainer
+        self._wrap_method(trainer, internals.STAGE_METHOD, self._run_stage)
+        self._wrap_method(trainer.fit_loop.epoch_loop, "advance", self._run_batch)
+        self._wrap_method(trainer.strategy, "training_step", partial(self.timer.run_part, FORWARD))
+        self._wrap_method(trainer.strategy, "backward", partial(self.timer.run_part, BACKWARD))
+        if trainer.lightning_module.automatic_optimization:
+            self._wrap_method(trainer.precision_plugin, internals.AFTER_CLOSURE_METHOD, self._run_before_update)
+        else:  # the program may step any optimizer after a backward pass
+            self._wrap_method(trainer.precision_plugin, "post_backward", self._run_before_update)
+        for thread in internals.list_process_observers():
+            self._wrap_method(thread, internals.KILL_METHOD, self._delay_kill)
+
+    def _wrap_method(self, owner: Any, name: str, wrapper: Method) -> None:
+        """Wrap a method around its present wrappers."""
+        set_attribute(owner, name, Hook(owner, name, wrapper, vars(owner).get(name)))
+        self._wrapped.append((owner, name))
+
+    def _run_stage(self, run_stage: Method) -> Any:
+        try:
+            result = run_stage()
+        except BaseException as error:  # Lightning calls no `on_exception` in spawned ranks
+            self.stop(error)
+            raise
+        self.stop()
+        return result
+
+    def _run_batch(self, advance: Method, *args: Any, **kwargs: Any) -> Any:
+        step = self._trainer.global_step
+        if self._last_step.first_step is None:
+            self._last_step.first_step = step
+        self.timer.begin_batch()
+        result = advance(*args, **kwargs)
+        self.timer.end_batch(step, is_typical=self._trainer.fit_loop.batch_idx > 0)  # the first one starts the loader
+        return result
+
+    def _run_before_update(self, method: Method, *args: Any, **kwargs: Any) -> Any:
+        result = method(*args, **kwargs)
+        self._last_step.note_update()
+        return result
+
+    def _delay_kill(self, kill_ranks: Method) -> None:
+        """Name a dead rank and save the last step, before Lightning's launcher kills all ranks."""
+        self.judge.has_rank_died = True
+        self._member.wakeup.set()
+        self._thread.join()
+        time.sleep(CLEANUP_S)
+        kill_ranks()
+
+    def _make_post(self, is_detailed: bool) -> Post:
+        trainer, state, error = self._trainer, self.judge.state, self._error
+        validated = trainer.fit_loop.epoch_loop.val_loop.batch_progress.total.ready
+        post = Post(state, self.timer.progress + validated, trainer.global_step, windows=self.timer.windows)
+        frames = stacks.list_frames(sys._current_frames().get(self._thread_id), error)
+        if frames:
+            post.phase = self._name_phase(frames)
+            post.line = stacks.find_user_line(frames)
+        if frames and (is_detailed or state != "running"):
+            post.stack = tuple(map(str, frames[-stacks.MAX_FRAMES :]))
+            post.is_waiting = stacks.is_waiting(frames[-1], has_own_gradients=self.timer.part == WAIT)
+        if state == "error" and error is not None:
+            post.error = format_error(error)[:MAX_TEXT_BYTES]
+        return post
+
+    def _name_phase(self, frames: list[stacks.Frame]) -> str:
+        """Return the running hook, such as "training_step", or else the task of the Trainer."""
+        functions = {frame.code.co_name for frame in frames}
+        if "save_checkpoint" in functions:
+            return "saving a checkpoint"
+        if hook := internals.get_running_hook(self._trainer.lightning_module):
+            return hook
+        if self._trainer.validating or self._trainer.sanity_checking:
+            return "validation"
+        if self.timer.part == DATA or "__next__" in functions:
+            return "data loading"
+        return "between two steps"

@@ -1,0 +1,187 @@
+"""The decisions of the watch for stalls, in one process."""
+
+import os
+import subprocess
+import sys
+import threading
+from datetime import timedelta
+from types import SimpleNamespace
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+
+from byzflow.errors import SpecError
+from byzflow_lightning import RankWatch, RobustDDP, RobustDDPStrategy
+from byzflow_lightning.ddp.stalls import judge, member
+from byzflow_lightning.ddp.stalls.processes import LocalRanks, identify_process
+from byzflow_lightning.ddp.stalls.slow_ranks import WINDOW_BATCHES, SlowRanks, Window, summarize_batches
+from byzflow_lightning.ddp.stalls.stacks import find_missing_ranks, format_stacks
+from byzflow_lightning.ddp.stalls.store import Post, StoreClient, start_thread
+from byzflow_lightning.reducer.faults.fault_log import FaultLog, simulate_ranks
+from byzflow_lightning.reducer.faults.lasting_error import is_group_error
+from byzflow_lightning.reducer.host import side_group
+
+WAITING, BUSY = Post(is_waiting=True), Post()
+ELSEWHERE = Post(is_waiting=True, line="train.py:3 in save")
+FAILED, RAISED, STOPPED = Post("failed"), Post("error", error="KeyError"), Post("stopped")
+
+
+@pytest.mark.parametrize(
+    ("posts", "silent", "has_stalled", "missing"),
+    [
+        ([WAITING, BUSY, WAITING], [], True, [1]),
+        ([BUSY, WAITING], [], True, [0]),
+        ([FAILED, BUSY, FAILED], [], True, [1]),
+        ([FAILED, BUSY, FAILED], [], False, []),  # it may only be late
+        ([FAILED, BUSY, BUSY], [2], False, [2]),
+        ([FAILED, BUSY, BUSY], [1, 2], False, [1, 2]),
+        ([FAILED, RAISED, BUSY], [2], False, [1]),
+        ([FAILED, RAISED, RAISED], [], True, []),  # the program has the error
+        ([WAITING, WAITING, ELSEWHERE], [], True, [2]),
+        ([WAITING, ELSEWHERE], [], True, []),
+        ([WAITING, WAITING, WAITING], [], True, []),
+        ([BUSY, BUSY, BUSY], [], True, []),
+        ([STOPPED, STOPPED, ELSEWHERE], [], True, []),
+        ([FAILED, FAILED, Post("stopped", step=1)], [], True, []),
+    ],
+)
+def test_only_ranks_for_which_others_wait_are_missing(posts, silent, has_stalled, missing):
+    assert list(find_missing_ranks(dict(enumerate(posts)), silent, has_stalled)) == missing
+
+
+def test_equal_stacks_are_grouped_and_an_old_one_is_marked():
+    posts = dict.fromkeys(range(3), Post(stack=("a.py:1 in f\x1b[2J",)))
+    old, _, others, _ = format_stacks(posts, [1]).splitlines()
+    assert old.startswith("  ranks [1]: an old stack")
+    assert others.startswith("  ranks [0, 2]: step 0")
+    assert "\x1b" not in format_stacks(posts, [1])
+
+
+def find_delays(draw_seconds, windows=12):
+    """`draw_seconds(window)` returns the seconds of (ranks, batches, parts)."""
+    slow_ranks = SlowRanks("rank {}".format)
+    for number in range(1, windows + 1):
+        posts = {}
+        for rank, table in enumerate(draw_seconds(number)):
+            posts[rank] = (Window(number, number, number, *summarize_batches(table)),)
+        slow_ranks.add_posts(posts)
+    return slow_ranks.delays
+
+
+def repeat_batches(*ranks):
+    return np.repeat(np.array(ranks, float)[:, None], WINDOW_BATCHES, axis=1)
+
+
+@pytest.mark.parametrize(
+    ("last", "part"),
+    [
+        ([0, 0.3, 0.1, 0.2, 0], "data loading took 300 ms per batch, against 100"),
+        ([0, 0.1, 0.1, 0.3, 0], "backward pass took 300"),
+        ([0, 0.1, 0.1, 0.24, 0], None),  # within a quarter of the part
+        ([0.03, 0.1, 0.1, 0.2, 0], None),  # within a tenth of the batch
+        ([0, 0.0, 0.2, 0.2, 0], None),  # it is early, and waits within its forward pass
+        ([0, 0.1, 0.1, 0.2, 9], None),
+        ([-1e100, 0.1, -1, 0.2, 0], None),
+    ],
+)
+def test_a_rank_is_slow_if_the_others_wait_for_one_of_its_parts(last, part):
+    usual = [0, 0.1, 0.1, 0.2, 0]
+    delays = find_delays(lambda _: repeat_batches(usual, usual, last))
+    assert list(delays) == ([] if part is None else [2])
+    assert part is None or part in delays[2]
+
+
+def test_short_delays_and_batches_of_random_length_make_no_rank_slow():
+    usual, slow = [0, 0.1, 0.1, 0.2, 0], [0, 0.5, 0.1, 0.2, 0]
+    assert not find_delays(lambda number: repeat_batches(usual, usual, slow if number % 3 else usual))
+    assert not find_delays(lambda _: repeat_batches(usual, usual, slow) / 100)
+    generator = np.random.default_rng(0)
+    assert not find_delays(lambda _: generator.lognormal(0, 1.5, (8, WINDOW_BATCHES, 5)), windows=200)
+
+
+def catch_error(function):
+    try:
+        function()
+    except Exception as error:
+        return error
+
+
+def test_an_error_is_the_groups_if_it_comes_from_a_wait():
+    future = torch.futures.Future()
+    failed = future.then(lambda _: 1 / 0)
+    future.set_result(None)
+    error = catch_error(lambda: failed.wait())
+    assert is_group_error(error)
+    wrapped = ValueError("the step has failed")
+    wrapped.__cause__ = error
+    assert is_group_error(wrapped)
+    assert not is_group_error(catch_error(lambda: torch.ones(2) + torch.ones(3)))
+    assert not is_group_error(catch_error(lambda: threading.Condition().wait()))
+    assert not is_group_error(RuntimeError("Application timeout"))
+
+
+@pytest.mark.usefixtures("single_rank_group")
+def test_the_side_group_follows_the_timeout_of_its_group():
+    group, device = dist.new_group(timeout=timedelta(seconds=70)), torch.device("cpu")
+    assert side_group.get_side_group(group, device).options._timeout == timedelta(seconds=70)
+    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=90), group)
+    assert side_group.get_side_group(group, device).options._timeout == timedelta(seconds=90)
+
+
+@pytest.mark.parametrize("tool", [RobustDDP, RankWatch, RobustDDPStrategy])
+@pytest.mark.parametrize("seconds", [0, -1, True, "60", float("nan"), float("inf"), timedelta(minutes=1)])
+def test_an_invalid_stall_timeout_is_refused(tool, seconds):
+    with pytest.raises(SpecError, match="stall_timeout must be a number of seconds"):
+        tool(stall_timeout=seconds)
+
+
+def test_stall_timeout_is_refused_in_a_loop_without_a_trainer():
+    with pytest.raises(SpecError, match="stall_timeout=60 needs a Trainer"):
+        RankWatch(stall_timeout=60).attach(torch.nn.Linear(1, 1))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("kind", ["blocks", "raises", "has invalid bytes"])
+def test_a_broken_store_neither_blames_a_rank_nor_holds_the_end_of_a_training(kind, tmp_path, caplog):
+    is_released, has_beaten = threading.Event(), threading.Semaphore(0)
+    store = mock.Mock(wraps=dist.HashStore())
+    if kind == "has invalid bytes":
+        store.set("job/status", b"\xff")
+    else:
+        store.set.side_effect = RuntimeError if kind == "raises" else lambda *_: is_released.wait()
+    steps = iter(range(10**9))
+
+    def make_post(_):
+        has_beaten.release()
+        return Post(progress=next(steps))
+
+    fault_log, last_step = FaultLog(), SimpleNamespace(paths=[], list_unfit_ranks=set)
+    simulate_ranks(fault_log, 3, torch.device("cpu"))
+    with mock.patch.object(member, "MIN_BEAT_S", 0.02):
+        rank = member.Member(1, 3, StoreClient(store, "job", 1, 3), make_post, last_step)
+    watch = judge.Judge(rank, last_step, fault_log, tmp_path / "faults.jsonl", LocalRanks([]))
+    thread = start_thread(watch.run)
+    for _ in range(4 * member.ANSWER_BEATS):
+        has_beaten.acquire()
+    assert rank.is_isolated
+    watch.state = "stopped"
+    thread.join()
+    rank.client.close()
+    is_released.set()
+    assert not caplog.records
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+def test_only_a_process_that_fits_its_claim_is_killed():
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        name = identify_process(process.pid)
+        ranks = LocalRanks([identify_process(os.getpid()), name + "0", "²", "", name])
+        assert list(ranks.pids) == [0, 4]
+        ranks.kill_rank(4)
+        assert process.wait() == -9
+        assert ranks.has_ended(4)
