@@ -65,8 +65,7 @@ class Host:
         self, fn: Callable[..., Any], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> AsyncIterator[Any]:
         """Yield `fn(*args, **kwargs)`. No other plain function begins within the block and changes the result."""
-        _CURRENT_HOST.set(self)
-        self._loop, self._loop_thread = asyncio.get_running_loop(), threading.get_ident()
+        self._enter()
         bound = partial(fn, *args, **(kwargs or {}))
         if inspect.iscoroutinefunction(fn):
             yield await await_with_plain_errors(bound())
@@ -78,6 +77,10 @@ class Host:
                 await stack.aclose()  # others continue while it waits
                 result = await await_with_plain_errors(result)
             yield result
+
+    def _enter(self) -> None:
+        _CURRENT_HOST.set(self)
+        self._loop, self._loop_thread = asyncio.get_running_loop(), threading.get_ident()
 
     async def _run_on_own_loop(self, work: Callable[[], Awaitable[Result]]) -> Result:
         """Await work on the worker's event loop, also if a plain function has started another one."""
@@ -165,6 +168,12 @@ class Host:
         self._was_interrupted = self._thread_lock.locked()
         self._actors.clear()
         self._executor.shutdown(wait=False, cancel_futures=True)
+
+
+def attach_executor(host: Host, executor: ThreadPoolExecutor) -> None:
+    """Let an executor with one thread run the worker's plain functions, and make `here` work in this context."""
+    host._executor = executor
+    host._enter()
 
 
 def was_interrupted(host: Host) -> bool:

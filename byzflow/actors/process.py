@@ -8,16 +8,18 @@ import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from inspect import iscoroutinefunction
 from typing import Any, Self
 
 from byzflow.actors.calls import await_shielded
 from byzflow.actors.child_main import NOT_STARTED
 from byzflow.actors.child_process import EXIT_TIMEOUT_S, ChildProcess, make_thread_variables, reap_child, start_child
+from byzflow.actors.direct_calls import DirectCalls
 from byzflow.actors.host import was_interrupted
 from byzflow.actors.remote import LinkBackend, LinkWorker, serve_link
 from byzflow.errors import ActorError, LinkClosed, WorkerDied
-from byzflow.transport.link import Link
-from byzflow.transport.memory_link import open_process_link
+from byzflow.transport.link import Frame, Link
+from byzflow.transport.memory_link import ProcessLink, open_process_link
 
 MAIN = "byzflow.actors.process:run_worker"
 
@@ -46,6 +48,8 @@ class ProcessBackend(LinkBackend):
         self.threads = threads
         self._process: ChildProcess | None = None
         self._pid: int | None = None
+        self._direct_socket: socket.socket | None = None
+        self._called_names: set[str] = set()
         self._is_closed = False
 
     @property
@@ -61,7 +65,14 @@ class ProcessBackend(LinkBackend):
             self._pid = await asyncio.to_thread(self._process.wait_for_pid)
             if not await asyncio.get_running_loop().sock_recv(control, 1):
                 raise ActorError(NOT_STARTED)
-            return await open_process_link(control, f"the process of worker {name!r} (pid {self._pid})")
+            link = await open_process_link(control, f"the process of worker {name!r} (pid {self._pid})")
+            if isinstance(link, ProcessLink):
+                self._direct_socket, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+                with child_end:
+                    socket.send_fds(control, [b"+"], [child_end.fileno()])
+                self._called_names.clear()
+                link.bypass = self._send_directly
+            return link
         except BaseException:
             control.close()
             raise
@@ -70,8 +81,21 @@ class ProcessBackend(LinkBackend):
         """End the link. A process that does not end by itself within two seconds is killed."""
         self._is_closed = True
         await super().close()
+        if self._direct_socket is not None:
+            self._direct_socket.close()
         if self._process is not None:
             await await_shielded(asyncio.to_thread(reap_child, self._process))
+
+    def _send_directly(self, frame: Frame, head: bytes) -> bool:
+        """Send a plain function straight to the thread of a worker that has no other request."""
+        if frame.kind != "call" or self._rpc is None or self._rpc.open_requests > 1:
+            return False
+        name = getattr(frame.body[0], "__qualname__", "")
+        if name in self._called_names and self._direct_socket is not None and not iscoroutinefunction(frame.body[0]):
+            with suppress(OSError):  # the link reports it
+                return bool(self._direct_socket.send(head))
+        self._called_names.add(name)  # its first call imports modules, which may need the main thread
+        return False
 
     async def _send_request(self, kind: str, *arguments: Any, on_late: Callable[[Any], object] | None = None) -> Any:
         try:
@@ -95,10 +119,14 @@ def run_worker(control: socket.socket, name: str) -> None:
     """Serve the owner's socket, in the child process. This unpickles calls, so it is never used for a peer."""
     worker = LinkWorker(name)
 
-    async def serve_owner() -> None:
+    async def serve_owner() -> bool:
+        """Return whether the link ended during a plain function."""
         control.send(b"+")  # tells the owner that everything is loaded
-        await serve_link(await open_process_link(control, "the owner of this worker"), worker)
+        fds = socket.recv_fds(control, 1, 1)[1] if control.type == socket.SOCK_SEQPACKET else []
+        link = await open_process_link(control, "the owner of this worker")
+        direct = DirectCalls(fds[0], link, worker) if isinstance(link, ProcessLink) and fds else None
+        await serve_link(link, worker)
+        return was_interrupted(worker.host) or (direct is not None and direct.is_computing)
 
-    asyncio.run(serve_owner())
-    if was_interrupted(worker.host):
+    if asyncio.run(serve_owner()):
         sys.exit(1)  # as after a kill, so that detached programs end too

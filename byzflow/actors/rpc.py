@@ -59,10 +59,15 @@ class Rpc:
         self._answering: set[int] = set()
         """Requests whose answer is being sent. A cancellation would take the answer from a caller that waits for it."""
         self._close_reason = ""
+        self._cancelled_number: int | None = None  # a direct call may be dispatched after its cancellation
 
     @property
     def has_ended(self) -> bool:
         return bool(self._close_reason)
+
+    @property
+    def open_requests(self) -> int:
+        return len(self._pending_answers)
 
     async def run(self) -> None:
         """Receive frames until the link ends. Run this as a task."""
@@ -71,7 +76,7 @@ class Rpc:
                 frame, release = await self.link.lease()
                 serving = None
                 try:
-                    serving = await self._dispatch_frame(frame)
+                    serving = await self.dispatch_frame(frame)
                 finally:
                     if serving is None:
                         release()
@@ -104,8 +109,9 @@ class Rpc:
                 raise WorkerDied(self._close_reason or str(error)) from None
             raise
         try:
-            return await calls.await_shielded(future)
+            return await future
         except asyncio.CancelledError:
+            future = self._renew_answer(number)
             if not future.done():  # before Python 3.11.3, a timeout raises no TimeoutError in a cancelled task
                 with suppress(asyncio.CancelledError):  # a second cancellation ends only the wait
                     await calls.await_shielded(self._cancel_request(number, future))
@@ -119,6 +125,14 @@ class Rpc:
                 del self._pending_answers[number]
             else:
                 future.add_done_callback(lambda _: self._pending_answers.pop(number))
+
+    def _renew_answer(self, number: int) -> asyncio.Future[Any]:
+        """Return the future of a request's answer. Cancelling the caller has cancelled the first one."""
+        future = self._pending_answers[number]
+        if future.cancelled():
+            future = self._pending_answers[number] = asyncio.get_running_loop().create_future()
+            future.add_done_callback(lambda done: done.cancelled() or done.exception())
+        return future
 
     async def close(self, reason: str = "the worker was closed") -> None:
         self._abort_requests(reason)
@@ -138,16 +152,17 @@ class Rpc:
             if not self.link.trusted:
                 await self.close(f"{self.link.peer} did not end a cancelled request within {CANCEL_TIMEOUT_S:g} s")
 
-    async def _dispatch_frame(self, frame: Frame) -> asyncio.Task[None] | None:
+    async def dispatch_frame(self, frame: Frame) -> asyncio.Task[None] | None:
         """Handle one frame. Return the task that answers it, if it needs one."""
         if frame.kind in (RESULT, ERROR):
-            future = self._pending_answers.get(frame.number)
-            if future is not None and not future.done():
+            if frame.number in self._pending_answers and not (future := self._renew_answer(frame.number)).done():
                 _resolve_request(future, frame, "" if self.link.trusted else self.link.peer)
         elif frame.kind == CANCEL:
             await asyncio.sleep(0)  # a task that is cancelled before its first step would send no answer
-            if (task := self._handler_tasks.get(frame.number)) and frame.number not in self._answering:
-                task.cancel()
+            if frame.number not in self._handler_tasks:
+                self._cancelled_number = frame.number
+            elif frame.number not in self._answering:
+                self._handler_tasks[frame.number].cancel()
         elif frame.number in self._handler_tasks:  # it would hide the first one from counts and cancellation
             reason = "a request with the number of another running request"
             self.link.refused[reason] += 1
@@ -169,6 +184,8 @@ class Rpc:
 
     async def _handle_request(self, frame: Frame) -> None:
         try:
+            if frame.number == self._cancelled_number:
+                raise asyncio.CancelledError
             if isinstance(frame.body, Unreadable):
                 raise ArgumentError(f"the request cannot be unpickled in the worker: {frame.body.reason}")
             async with self._handle(frame.kind, frame.body) as result:
@@ -204,7 +221,7 @@ class Rpc:
         if self._close_reason:
             return
         self._close_reason = reason
-        for future in self._pending_answers.values():
+        for future in map(self._renew_answer, list(self._pending_answers)):
             if not future.done():
                 future.set_exception(WorkerDied(reason))
         for task in self._handler_tasks.values():

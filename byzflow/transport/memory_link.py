@@ -14,12 +14,14 @@ from byzflow.errors import LinkClosed
 from byzflow.transport.arena import Arena, Mirror, compute_aligned_offsets
 from byzflow.transport.link import Frame, Link
 from byzflow.transport.objects import pickle_frame, unpickle_frame
-from byzflow.transport.stream_link import StreamLink
+from byzflow.transport.stream_link import MAX_QUEUED_FRAMES, StreamLink
 
 MAX_MESSAGE_BYTES = 1 << 15  # a longer message goes through shared memory
 SMALL, SHARED, LONG, DONE, FORGET = range(5)
-HEADER = struct.Struct("=BqI")  # kind, slot, number of buffers
+HEADER = struct.Struct("=BqQ")  # kind, slot, number of buffers
 SIZE = struct.Struct("=Q")
+FD = struct.Struct("i")
+SMALL_HEADER = HEADER.pack(SMALL, 0, 0)
 
 
 async def open_process_link(control: socket.socket, peer: str) -> Link:
@@ -44,16 +46,35 @@ class ProcessLink(Link):
         self._arena, self._mirror = Arena(), Mirror(self._report_slot_unused)
         self._sending = asyncio.Lock()
         self._notices: deque[bytes] = deque()  # messages about slots to release
-        self._waiting: set[asyncio.Future[None]] = set()
+        self._messages: deque[tuple[bytes, int | None]] = deque()  # each with the descriptor of a new slot
+        self._is_reading = False
+        self._gone_reason = ""
+        self._readable: asyncio.Future[None] | None = None
+        self._writable: asyncio.Future[None] | None = None
         self._closed = False
+        self.bypass: Callable[[Frame, bytes], bool] = lambda frame, head: False
+        """Gets each small frame with its pickle, and returns True if it has sent it another way."""
 
     async def send(self, frame: Frame) -> None:
         """Send a frame. Raises TypeError for a value that cannot be pickled."""
         head, buffers = pickle_frame(frame)
+        if not _is_small(head, buffers) or not self.bypass(frame, head):
+            await self._send_pickled(head, buffers)
+
+    def send_from_thread(self, frame: Frame) -> None:
+        """Send a frame, if possible without waking the event loop. It may pass frames that wait there."""
+        head, buffers = pickle_frame(frame)
+        if _is_small(head, buffers):
+            with suppress(OSError):  # the socket is full, or the other end is gone
+                self._socket.send(SMALL_HEADER + head)
+                return
+        asyncio.run_coroutine_threadsafe(self._send_pickled(head, buffers), self._loop).result()
+
+    async def _send_pickled(self, head: bytes, buffers: list[memoryview]) -> None:
         async with self._sending:
             await self._flush_notices()
-            if not buffers and len(head) <= MAX_MESSAGE_BYTES:
-                await self._write_message(HEADER.pack(SMALL, 0, 0) + head)
+            if _is_small(head, buffers):
+                await self._write_message(SMALL_HEADER + head)
                 return
             kind, count = SHARED, len(buffers)
             description = b"".join(SIZE.pack(buffer.nbytes) for buffer in buffers) + head
@@ -74,19 +95,24 @@ class ProcessLink(Link):
     async def recv(self) -> Frame:
         """Return the next frame. Its large arrays are in shared memory, which is reused once they are gone."""
         while True:
-            message, fds = await self._read_message()
+            await self._yield_to_event_loop()
+            while not self._messages:
+                await self._wait_for_message()
+            message, fd = self._messages.popleft()
             kind, slot, count = HEADER.unpack_from(message)
             if kind == DONE:
                 self._free_slot(slot)
                 self._try_flush_notices()
-                continue
-            if kind == FORGET:
+            elif kind == FORGET:
                 self._mirror.forget_slot(slot)
-                continue
-            for fd in fds:
-                self._mirror.map_slot(slot, fd)
-            self.frames_in += 1
-            return self._read_frame(kind, slot, count, message[HEADER.size :])
+            else:
+                self.frames_in += 1
+                if fd is not None:
+                    self._mirror.map_slot(slot, fd)
+                return self._read_frame(kind, slot, count, message[HEADER.size :])
+
+    def read_bypassed(self, head: bytes) -> Frame:
+        return unpickle_frame(head, ())
 
     def _read_frame(self, kind: int, slot: int, count: int, description: bytes) -> Frame:
         """`description` has the sizes of `count` buffers, and then the pickle."""
@@ -109,8 +135,11 @@ class ProcessLink(Link):
         self._closed = True
         self._loop.remove_reader(self._socket)
         self._loop.remove_writer(self._socket)
-        for future in self._waiting:
-            _wake_waiter(future)
+        _wake_waiter(self._readable)
+        _wake_waiter(self._writable)
+        while self._messages:
+            if (fd := self._messages.pop()[1]) is not None:
+                os.close(fd)
         with suppress(OSError):  # the other end may have closed it first
             self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
@@ -151,41 +180,52 @@ class ProcessLink(Link):
                     self._socket.send(message)
                 return
             except BlockingIOError:
-                await self._wait_for_socket(self._loop.add_writer, self._loop.remove_writer)
+                await self._wait_until_writable()
             except OSError as error:
                 raise LinkClosed(f"{self.peer} is gone: {error.strerror}") from None
         raise LinkClosed("this link was closed")
 
-    async def _read_message(self) -> tuple[bytes, list[int]]:
-        await self._yield_to_event_loop()
-        while not self._closed:
-            try:
-                message, fds, _, _ = socket.recv_fds(self._socket, 2 * MAX_MESSAGE_BYTES, 1)
-            except BlockingIOError:
-                await self._wait_for_socket(self._loop.add_reader, self._loop.remove_reader)
-                continue
-            except OSError as error:
-                raise LinkClosed(f"{self.peer} is gone: {error.strerror}") from None
-            if not message:
-                for fd in fds:
-                    os.close(fd)
-                break
-            return message, fds
-        raise LinkClosed(f"{self.peer} is gone" if not self._closed else "this link was closed")
+    async def _wait_for_message(self) -> None:
+        if self._closed or self._gone_reason:
+            raise LinkClosed("this link was closed" if self._closed else self._gone_reason)
+        if not self._is_reading:  # it stays so between messages, because each change costs as much as a small call
+            self._loop.add_reader(self._socket.fileno(), self._read_message)
+            self._is_reading = True
+        self._readable = self._loop.create_future()
+        await self._readable
 
-    async def _wait_for_socket(self, add_watcher: Callable[..., object], remove_watcher: Callable[..., object]) -> None:
-        """Wait until the socket can be read or written, or until this end is closed."""
-        future = self._loop.create_future()
-        self._waiting.add(future)
-        add_watcher(self._socket.fileno(), _wake_waiter, future)  # for a socket, asyncio would format an error
+    def _read_message(self) -> None:
         try:
-            await future
+            message, fds, _, _ = self._socket.recvmsg(2 * MAX_MESSAGE_BYTES, socket.CMSG_LEN(FD.size))
+        except BlockingIOError:
+            return
+        except OSError as error:
+            self._gone_reason = f"{self.peer} is gone: {error.strerror}"
+        else:
+            if message:
+                self._messages.append((message, FD.unpack(fds[0][2])[0] if fds else None))
+            else:
+                self._gone_reason = f"{self.peer} is gone"
+        if self._gone_reason or len(self._messages) >= MAX_QUEUED_FRAMES:
+            self._loop.remove_reader(self._socket.fileno())
+            self._is_reading = False
+        _wake_waiter(self._readable)
+
+    async def _wait_until_writable(self) -> None:
+        """Wait until the socket can be written, or until this end is closed."""
+        self._writable = self._loop.create_future()
+        self._loop.add_writer(self._socket.fileno(), _wake_waiter, self._writable)
+        try:
+            await self._writable
         finally:
-            self._waiting.discard(future)
             if not self._closed:
-                remove_watcher(self._socket.fileno())
+                self._loop.remove_writer(self._socket.fileno())
 
 
-def _wake_waiter(future: asyncio.Future[None]) -> None:
-    if not future.done():
+def _is_small(head: bytes, buffers: list[memoryview]) -> bool:
+    return not buffers and len(head) <= MAX_MESSAGE_BYTES
+
+
+def _wake_waiter(future: asyncio.Future[None] | None) -> None:
+    if future is not None and not future.done():
         future.set_result(None)
