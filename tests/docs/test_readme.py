@@ -6,7 +6,10 @@ import re
 import warnings
 
 import pytest
+import torch
+from torch.nn.functional import cross_entropy
 
+import byzflow
 from tests.docs.pages import ROOT, find_code_blocks, run_page_examples
 
 README = (ROOT / "README.md").read_text()
@@ -27,10 +30,14 @@ def test_the_trainer_has_the_callback_and_enough_ranks(readme_namespace) -> None
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("index", [0, 1])
-def test_three_lines_of_code_withstand_two_malicious_clients(readme_namespace, index) -> None:
-    exec(find_code_blocks(README, "python")[index].text, readme_namespace)
-    assert [sum(map(bool, block.text.splitlines())) for block in find_code_blocks(README, "python")] == [3, 3, 3, 6]
+@pytest.mark.parametrize("validates", [False, True])
+def test_three_lines_of_code_withstand_two_malicious_clients(readme_namespace, validates) -> None:
+    code = find_code_blocks(README, "python")[0].text
+    assert sum(map(bool, code.splitlines())) == 3
+    if validates:
+        (argument,) = re.findall(r"`(server_loss=.+?)`", README)
+        code = code.replace("FedAvg())", f"FedAvg(), {argument})")
+    exec(code, readme_namespace | {"byzflow": byzflow, "cross_entropy": cross_entropy}, readme_namespace)
     result = readme_namespace["strategy"].start(
         grid=readme_namespace["grid"], initial_arrays=readme_namespace["arrays"], num_rounds=3
     )
@@ -38,6 +45,14 @@ def test_three_lines_of_code_withstand_two_malicious_clients(readme_namespace, i
     step = 0.5  # that of the honest clients alone
     assert weights.numpy() == pytest.approx([1 - (1 - step) ** 3] * 4)
     assert [rejection.node_id for rejection in readme_namespace["strategy"].audit[-1].rejected] == [106]
+
+
+def test_the_own_loop_withstands_a_malicious_sender(readme_namespace) -> None:
+    model = torch.nn.Linear(4, 1, bias=False)
+    start = model.weight.detach().clone()
+    states = {sender: {"weight": start + step} for sender, step in enumerate([1, 1, 1, 1, -100])}
+    readme_namespace["finish_round"](model, states)
+    assert 0.5 < (model.weight - start).min() <= (model.weight - start).max() < 1.01
 
 
 def test_the_commands_are_there() -> None:
@@ -49,9 +64,11 @@ def test_the_commands_are_there() -> None:
 def test_the_lightning_table_has_the_measured_figures() -> None:
     results = (ROOT / "benchmarks" / "results" / "lightning.md").read_text()
     measured = re.findall(r"accuracy (\d+)%, trigger (\d+)%", results)
-    for title, cells in ("plain DDP", measured[0::3]), ("`RobustDDP()`", measured[2::3]):
+    held_out = re.findall(r"`prose`, with a trigger of one token \| (\d+) / \*\*(\d+)", results)[0]
+    rows = zip(("plain DDP", "`RobustDDP()`"), (measured[0::3], measured[2::3]), held_out, strict=True)
+    for title, cells, held_out_success in rows:
         accuracies, successes = zip(*cells, strict=True)
-        assert f"| {title} | {' | '.join(accuracies)} ({successes[-1]}) |" in README
+        assert f"| {title} | {' | '.join(accuracies)} ({successes[-1]}) | {held_out_success} |" in README
 
 
 def test_links_lead_somewhere() -> None:
