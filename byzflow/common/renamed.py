@@ -100,7 +100,7 @@ MODULES_BY_VERSION: dict[str | None, dict[str, str]] = {
 }
 """Version since which an old path warns -> old module -> new module.
 
-A path of the latest release that moves stands under None. It warns one release later, so a program can serve both.
+A path under None gives no warning, so a program can serve the releases before and after the move.
 """
 MODULES = {old: new for modules in MODULES_BY_VERSION.values() for old, new in modules.items()}
 NAMES_BY_VERSION: dict[str | None, dict[str, str]] = {
