@@ -155,4 +155,5 @@ def test_all_ranks_end_when_one_has_a_lasting_error(reports):
     assert [(fault["rank"], fault["step"]) for fault in broken["faults"]] == [(1, 2)]
     assert first["errors"]
     assert last["errors"]
-    assert first["faults"] == last["faults"] == []
+    assert [(fault["rank"], fault["kind"]) for fault in first["faults"]] == [(1, "lost")]
+    assert last["faults"] == []

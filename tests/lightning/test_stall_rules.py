@@ -45,6 +45,7 @@ FAILED, RAISED, STOPPED = Post("failed"), Post("error", error="KeyError"), Post(
         ([WAITING, WAITING, WAITING], [], True, []),
         ([BUSY, BUSY, BUSY], [], True, []),
         ([STOPPED, STOPPED, ELSEWHERE], [], True, []),
+        ([BUSY, STOPPED, STOPPED], [], True, []),
         ([FAILED, FAILED, Post("stopped", step=1)], [], True, []),
     ],
 )

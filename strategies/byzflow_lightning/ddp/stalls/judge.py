@@ -72,6 +72,7 @@ class Judge:
             member.run_beat(member.beat_s / 4 if member.status.request else member.beat_s)
             self._judge_beat()
         member.run_beat(0)
+        self._note_progress()
         if self.state == "failed" or self.has_rank_died:
             member.wait_until(self._has_failure_ended, 4 * member.answer_s + 2 * self._save_s)
         elif self.state == "stopped" and member.status.judge == member.rank:
@@ -105,6 +106,8 @@ class Judge:
             elif member.idle_s >= self._next_look_s:
                 self._report_pause()
         elif overdue_s >= 3 * member.answer_s + 2 * self._save_s:  # no judge has ended the job
+            message = f"rank {member.rank} ends after {member.idle_s:.0f} s without progress"
+            start_thread(partial(log.warning, message))
             self._exit()
 
     def _follow_ending(self) -> bool:
@@ -127,11 +130,13 @@ class Judge:
     def _hand_over(self) -> None:
         """Tell all ranks that this one leaves on purpose, since the store may end with it."""
         member = self._member
-        member.status = replace(member.status, has_first_stopped=member.status.has_first_stopped or member.rank == 0)
-        silent = self._ask("stack")
+        ended = list(filter(self._local.has_ended, self._local.pids))
+        member.run_beat(0)
+        has_death = any(rank in ended and post.state == "running" for rank, post in member.posts.items())
+        if has_death and not self.has_concluded:  # the launcher has stopped the others
+            self._conclude("a rank has died")
+        self._ask("stack", has_first_stopped=member.status.has_first_stopped or member.rank == 0)
         self._compare_speeds()
-        if any(map(self._local.has_ended, silent)) and not self.has_concluded:  # the launcher has stopped the others
-            self._conclude("a rank has ended")
 
     def _ask(self, request: Request, skipped: Collection[int] = (), timeout_s: float = 0, **fields: Any) -> list[int]:
         """Send a request to all ranks, and return those that neither answer nor have left."""
@@ -187,6 +192,10 @@ class Judge:
         if member.idle_s < idle_s or not self._is_acting():
             return
         missing = self._find_missing_ranks(silent, has_stalled=True)
+        has_finished = member.status.has_first_stopped or any(p.state == "stopped" for p in member.posts.values())
+        if has_finished and not missing:  # nobody waits for this rank's last hooks
+            self._next_look_s = float("inf")
+            return
         post = member.posts.get(min(missing, default=member.rank), member.posts[member.rank])
         kind = (post.phase, self._last_step.first_step in (None, post.step))  # only the first step compiles
         self._next_look_s = 2 * self._usual_pauses_s.get(kind, 0)

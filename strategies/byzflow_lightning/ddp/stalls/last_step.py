@@ -35,7 +35,7 @@ def skip_exception_checkpoints(trainer: Any) -> None:
 
 def keep_checkpoint_of_ranks(trainer: Any) -> None:
     """After an error of spawned ranks, keep their main process from saving its model, which has not trained."""
-    if internals.is_spawned_rank(trainer) and not dist.is_initialized():
+    if not dist.is_initialized() and internals.is_spawned_rank(trainer):
         skip_exception_checkpoints(trainer)
 
 

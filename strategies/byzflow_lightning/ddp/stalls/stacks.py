@@ -89,7 +89,8 @@ def find_missing_ranks(posts: Mapping[int, Post], silent: Collection[int], has_s
         return {}
     running = [rank for rank, post in posts.items() if post.state == "running"]
     busy = [rank for rank in running if not posts[rank].is_waiting]
-    if 0 < 2 * len(busy) <= len(posts):
+    has_waiting_rank = len(busy) < len(running) or any(post.state == "failed" for post in posts.values())
+    if has_waiting_rank and 0 < 2 * len(busy) <= len(posts):
         return {rank: f"the others wait for it, and it is in {describe_place(posts[rank])}" for rank in busy}
     if any(post.state in ("error", "stopped") for post in posts.values()):  # the others may wait for that rank
         return {}

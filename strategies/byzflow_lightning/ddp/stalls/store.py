@@ -70,6 +70,8 @@ class StoreClient:
             store = store.underlying_store
         self._store = store
         self._address = (store.host, store.port) if isinstance(store, dist.TCPStore) else None  # type: ignore[attr-defined]
+        has_agent = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+        self._ends_with_first_rank = self._address is not None and not has_agent
         self._rank = rank
         self._status_key = f"{prefix}/status"
         self._keys = [f"{prefix}/{other}" for other in range(n)]
@@ -99,7 +101,7 @@ class StoreClient:
 
     def is_first_rank_lost(self, timeout_s: float) -> bool:
         """Return whether rank 0 serves this silent store, and its host answers. Else this rank may be cut off."""
-        if self._address is None or os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
+        if self._address is None or not self._ends_with_first_rank:
             return False
         try:
             socket.create_connection(self._address, timeout_s).close()  # the system accepts for a stopped process
@@ -132,6 +134,8 @@ class StoreClient:
         if status.judge == self._rank:
             self.posts = self._read_posts()
         self.status = status
+        if status.has_first_stopped and status.number == post.answered and self._rank != 0:
+            self.has_failed = self._ends_with_first_rank  # torch would print the error of a later call
 
     def _read_posts(self) -> dict[int, Post]:
         if not self.posts:  # a rank may be lost before its first post

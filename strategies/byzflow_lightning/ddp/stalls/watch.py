@@ -85,6 +85,8 @@ class StallWatch:
         if self.judge.state != "running":
             return
         self._error = error
+        if error is None:
+            self.timer.progress += 1
         self.judge.state = classify_ending(error)
         self._member.wakeup.set()
         # A launcher now signals all ranks, and Lightning's handler would communicate.
