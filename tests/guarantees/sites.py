@@ -148,6 +148,8 @@ class Sites:
         if self.is_silent(site, number):
             return None
         changes = (self.craft_changes if self.is_lying(site) else self.compute_changes)(model, site, number)
+        if self.prunes:  # so that some updates are clipped
+            changes["w"] *= 1 + site**2 / 15
         model = {name: np.asarray(array + changes.get(name, 0), array.dtype) for name, array in model.items()}
         if self.prunes and number >= PRUNING_ROUND and not self.is_lying(site):
             model["w"][0] *= 0 if site % 2 else -0.0
@@ -155,8 +157,8 @@ class Sites:
         return model
 
     def report_loss(self, site, number):
-        """Return a falling, noisy training loss. With the offset, it passes through zero."""
-        loss = 1.1 - 0.02 * number + 0.08 * self.make_rng(site, number, 3).normal()
+        """Return a falling training loss. With the offset, it passes through zero."""
+        loss = 1.1 - 0.02 * number + 0.001 * site + 0.1 * (site == 3 and number == 5)  # one poor batch
         return float(loss - (self.change == "loss offset"))
 
     def report_size(self, site):
