@@ -127,6 +127,8 @@ class StallingModule(pl.LightningModule):
         if case is None:
             return
         if self.batch == case.batch - 1 and case.kind != "slow":
+            while not self.get_watch()._member.client.replies:
+                time.sleep(0.05)
             judge.REPORT_AFTER_S = self.get_watch().judge._next_look_s = STALL_S
             if case.ending == "stall_timeout":
                 self.get_watch().judge.stall_timeout = STALL_S

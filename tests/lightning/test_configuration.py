@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import sys
 from types import SimpleNamespace
 from typing import Any
@@ -111,3 +112,22 @@ def test_optimizers_that_make_replicas_diverge_are_refused() -> None:
 def test_a_reducer_without_a_model_says_so() -> None:
     with pytest.raises(ByzflowError, match="attach"):
         RobustReducer("median").reduce(torch.optim.SGD([nn.Parameter(torch.zeros(2))], lr=0.1))
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [
+        ("RobustDDP", {}),
+        ("RobustReducer", {}),
+        ("RankWatch", {}),
+        ("VirtualWorkers", {"n": 5, "f": 1}),
+        ("AttackedDDP", {"attack": "ipm", "ranks": [0]}),
+    ],
+)
+def test_a_copy_keeps_the_slots_of_a_subclass(name, arguments):
+    class Tagged(getattr(byzflow_lightning, name)):
+        __slots__ = ("tag",)
+
+    callback = Tagged(**arguments)
+    callback.tag = "first fold"
+    assert copy.deepcopy(callback).tag == "first fold"

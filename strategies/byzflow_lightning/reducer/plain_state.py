@@ -11,6 +11,7 @@ from dataclasses import asdict
 from inspect import ismethod
 from typing import Any
 
+from byzflow.common.old_pickles import get_attributes
 from byzflow.verdicts.verdict import Finding, Verdict
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, keep_spawned_verdict
 from byzflow_lightning.reducer.step_audit import Record, StepAudit
@@ -18,7 +19,7 @@ from byzflow_lightning.reducer.step_audit import Record, StepAudit
 
 def select_settings(owner: object, live_parts: Container[str] = ()) -> dict[str, Any]:
     """Return the attributes of a callback or reducer that a copy takes as they are."""
-    settings = {name: value for name, value in vars(owner).items() if name not in live_parts}
+    settings = {name: value for name, value in get_attributes(owner).items() if name not in live_parts}
     for name in ("log", "log_dict"):  # Lightning sets them in each run, and they hold the whole module
         if ismethod(settings.get(name)):
             del settings[name]

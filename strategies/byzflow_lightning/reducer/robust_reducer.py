@@ -24,6 +24,7 @@ from byzflow.aggregation.rank_checks import check_fsdp_aggregator, list_undeclar
 from byzflow.aggregation.state import index_state_by_node
 from byzflow.common import torch_internals
 from byzflow.common.deprecation import accept_old_arguments
+from byzflow.common.old_pickles import set_attributes
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import deprecated
@@ -208,7 +209,7 @@ class RobustReducer(deprecated.RobustReducer):
         return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state if "byzflow.parts" in state else deprecated.convert_reducer_state(state))
+        set_attributes(self, state if "byzflow.parts" in state else deprecated.convert_reducer_state(state))
         parts = vars(self).pop("byzflow.parts")
         auto = None
         aggregator = parts["aggregator"]

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.common import formats
 from byzflow.common.deprecation import accept_old_arguments
+from byzflow.common.old_pickles import set_attributes
 from byzflow.engine.result import Aggregation
 from byzflow.errors import RowsError, SpecError
 from byzflow.learning.job_attack import Row, make_probe, resolve_attack
@@ -188,7 +189,7 @@ class VirtualWorkers(Callback):
             attackers = state["n"], state["f"], state["attack"]
             VirtualWorkers.__init__(self, *attackers, aggregator, state["beta"], poison, state["split"])
             vars(self)["aggregation"] = state["aggregation"]
-        vars(self).update(state | vars(self))
+        set_attributes(self, state | vars(self))
         if "_momenta" not in vars(self):  # since version 0.8
             self._create_live_parts()
 

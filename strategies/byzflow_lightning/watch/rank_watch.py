@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from byzflow.common import torch_internals
 from byzflow.common.numerics import compute_norm
+from byzflow.common.old_pickles import set_attributes
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning.ddp.stalls.last_step import keep_checkpoint_of_ranks
@@ -155,7 +156,7 @@ class RankWatch(Callback):
             self._create_live_parts(unpack_fault_log(parts["fault_log"]), parts["replay_every"])
         elif "fault_log" not in state:  # of version 0.1
             RankWatch.__init__(self, state["every"])
-        vars(self).update(state)
+        set_attributes(self, state)
 
     def attach(self, model: nn.Module, group: dist.ProcessGroup | None = None) -> None:
         """Watch the gradients of a model, after DDP or FSDP has wrapped it. Every rank must call this.
@@ -264,10 +265,6 @@ class RankWatch(Callback):
     def _list_diverged_ranks(self) -> set[int]:
         return {rank for check in self._replica_checks for rank in check.suspects}
 
-    def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        """Stop watching for stalls, also if a Tuner has ended the run before its loops."""
-        self._stop_stall_watch()
-
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
         """Note the step, which is over by the end of the batch. Let the user's gradient hooks run first."""
         self._batch_step = trainer.global_step
@@ -293,6 +290,7 @@ class RankWatch(Callback):
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         """Stop watching, and log the verdict. Tell if the training was too short for it."""
+        self._stop_stall_watch()
         if not self._hooks or self._exchanges is None:
             return
         self.detach()

@@ -68,6 +68,7 @@ class Judge:
     def run(self) -> None:
         """Watch until this rank leaves the training."""
         member = self._member
+        member.run_beat(0)
         while self.state == "running" and not self.has_rank_died:
             member.run_beat(member.beat_s / 4 if member.status.request else member.beat_s)
             self._judge_beat()
