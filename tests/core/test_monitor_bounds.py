@@ -16,7 +16,7 @@ from byzflow.aggregation.monitor_sample import sample_updates
 from byzflow.aggregation.state import ByNode
 from byzflow.registry.spec import parse
 from byzflow.rows import Rows
-from byzflow.verdicts.evidence import Source
+from byzflow.verdicts.evidence import STRONG, WEAK, Evidence, Source
 
 HOST = SimpleNamespace(validation_advice="")
 
@@ -315,3 +315,119 @@ def test_a_rule_remembers_as_many_departed_senders_as_it_has_members(departed, k
     state = {"history": ByNode.fromkeys([*range(departed), 8, 9])}
     absent_senders.drop_departed(parse("foolsgold"), state, members={8, 9})
     assert list(state["history"]) == kept
+
+
+def test_a_sender_that_repeats_its_model_while_the_others_move_is_stale():
+    evidence = {}
+    for number in range(2):
+        sample = (1 + number) * (1 + np.eye(3))
+        evidence = suspects.judge_updates(sample, range(3), evidence, exclusions={}, checksums=[9, number, number])
+    assert [evidence[node]["is stale"] for node in range(3)] == [True, False, False]
+
+
+@pytest.mark.parametrize(("agreement", "is_lacking"), [(0.15, False), (0.14, True)])
+def test_a_run_lacks_agreement_until_one_round_has_shown_some(agreement, is_lacking):
+    evidence = {suspects.ALL_SENDERS: {"agreement": agreement}}
+    assert suspects.lacks_agreement(evidence) == is_lacking
+    assert suspects.lacks_agreement(suspects.judge_updates(np.eye(3), range(3), evidence)) == is_lacking
+    assert not suspects.lacks_agreement(suspects.judge_updates(np.ones((3, 3)), range(3), evidence))
+
+
+@pytest.mark.parametrize(
+    ("usual", "has_reversed", "resembles"),
+    [
+        ([[9, 2], [5, 0], [9, 0], [5, 2]], True, True),
+        ([[9, 1.5], [5, -1.5], [9, -1.5], [5, 1.5]], True, False),
+        ([[9, 1.5], [5, -1.5], [9, -1.5], [5, 1.5]], False, True),
+    ],
+)
+def test_the_others_must_differ_along_their_line(usual, has_reversed, resembles):
+    directions = np.array([[-1, 0], *usual], float)
+    assert opposition.resembles_other_prevalence(directions, np.zeros(2), 0, {0}, False, has_reversed) == resembles
+
+
+OPPOSED = {"cosine": -0.25, "median_cosine": 0.5, "min_cosine": 0.25}
+DISAGREES = Evidence(Source.AGREEMENT, STRONG, agreement=-0.5)
+
+
+@pytest.mark.parametrize(
+    ("facts", "state", "strength", "source"),
+    [
+        (OPPOSED, {}, 0.5, Source.PROGRESS),
+        (OPPOSED | {"length": 1.5}, {}, 0.75, Source.PROGRESS),
+        (OPPOSED | {"length": 0.5}, {}, 0.5, Source.PROGRESS),
+        (OPPOSED | {"length": 3}, {}, STRONG, Source.PROGRESS),
+        (OPPOSED | {"length": 3, "size": 2}, {}, 0.75, Source.PROGRESS),
+        (OPPOSED | {"has_progress": False}, {}, 0, None),
+        (OPPOSED | {"size": 4, "may_differ_in_size": True}, {}, 0, None),
+        (OPPOSED | {"is_repeat": True}, {}, 0, None),
+        (OPPOSED | {"is_screened": True}, {}, WEAK, Source.PROGRESS),
+        (OPPOSED | {"is_screened": True}, {"is_suspect": True}, 0, None),
+        (OPPOSED | {"is_screened": True, "may_differ_in_prevalence": True}, {}, 0, None),
+        (OPPOSED | {"is_screened": True, "length": 3, "exclusion": DISAGREES}, {}, STRONG, Source.PROGRESS),
+        (
+            OPPOSED | {"length": 3, "exclusion": Evidence(Source.CONCENTRATION, STRONG)},
+            {},
+            STRONG,
+            Source.CONCENTRATION,
+        ),
+        ({"exclusion": DISAGREES}, {}, STRONG, Source.AGREEMENT),
+        ({"exclusion": DISAGREES, "may_differ_in_size": True}, {}, 0, None),
+        ({"exclusion": DISAGREES, "may_differ_in_prevalence": True}, {}, 0, None),
+        ({"exclusion": DISAGREES, "may_differ_in_prevalence": True}, {"is_suspect": True}, STRONG, Source.AGREEMENT),
+        ({"exclusion": Evidence(Source.GROUP, STRONG)}, {}, 0, None),
+        ({"opposition": DISAGREES}, {}, STRONG, Source.AGREEMENT),
+        ({"length": 0}, {}, STRONG, Source.ZERO),
+        ({"length": 10}, {"is_long": True}, STRONG, Source.NORM),
+        ({"length": 11}, {"is_long": True}, changes.EXTREME_STRENGTH, Source.NORM),
+        ({}, {"is stale": True}, changes.EXTREME_STRENGTH, Source.STALE),
+        ({}, {"has loss jump": True}, STRONG, Source.LOSS_JUMP),
+        ({}, {"has loss jump": True, "has small loss": True}, 0.6, Source.LOSS_JUMP),
+        ({}, {"changed rounds": 1, "cosine drop": 0.4}, 0.5, Source.NEW_DIRECTION),
+        ({}, {"changed rounds": 1, "cosine drop": 1.6}, STRONG, Source.NEW_DIRECTION),
+        ({}, {"has norm jump": True}, 0.6, Source.NORM_JUMP),
+        ({}, {"has concentration jump": True}, 0.6, Source.CONCENTRATION_JUMP),
+    ],
+)
+def test_a_score_moves_a_fifth_towards_the_strongest_evidence_that_nothing_explains(facts, state, strength, source):
+    state = suspects.NEW_SENDER | state
+    suspects.judge_sender(state, make_update(**facts), False, suspects.NO_VALIDATION)
+    assert (state["score"], state.get("source")) == (pytest.approx(strength / 5), source)
+
+
+@pytest.mark.parametrize(
+    ("state", "is_trusted", "note"),
+    [
+        ({}, False, "in 1 round,"),
+        ({"zero rounds": 1, "longest": 11}, False, "in 2 rounds, and one with 11"),
+        ({"is_suspect": True}, False, ""),
+        ({}, True, ""),
+    ],
+)
+def test_a_sender_that_has_trained_and_now_sends_zeros_is_noted_and_not_compared(state, is_trusted, note):
+    before = {0: suspects.NEW_SENDER | {"has trained": True, "rounds": 4, "score": 0.5} | state}
+    after = suspects.judge_updates(np.tri(4, k=-1), range(4), before, trusted=[0] * is_trusted)
+    assert note in after[0]["note"]
+    assert (bool(after[0]["note"]), after[0]["rounds"], after[0]["score"]) == (bool(note), 5, 0 if is_trusted else 0.5)
+
+
+def test_a_changed_direction_is_followed_until_the_old_one_returns():
+    states = [{} for _ in range(3)]
+    usual = np.eye(3, 8)
+    counts = []
+    for sign in (1, 1, 1, 1, -1, -1, 1):
+        changes.track_directions(states, usual * [[sign], [1], [1]])
+        counts.append(states[0].get("changed rounds", 0))
+    assert counts == [0, 0, 0, 0, 1, 2, 0]
+    assert [states[0][key] for key in ("cosine drop", "usual cosine", "cosines")] == pytest.approx([2, 1, 4])
+    assert ["has reversed" in state for state in states] == [True, False, False]
+    assert states[1]["direction"][1] == pytest.approx((1 - 0.7**7) / 0.3)
+
+
+@pytest.mark.parametrize("key", ["score", "note", "longest"])
+def test_an_old_sender_with_any_evidence_keeps_it_in_short(key, monkeypatch):
+    monkeypatch.setattr(absent_senders, "MIN_RECENT_SENDERS", 0)
+    state = suspects.NEW_SENDER | {key: 1}
+    evidence = ByNode(usual=state, suspect=state | {"is_suspect": True})
+    absent_senders.shorten_evidence(evidence, 0)
+    assert evidence == {"usual": {key: 1}, "suspect": state | {"is_suspect": True}}

@@ -10,16 +10,16 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.aggregation import kappa_search, loss_calls, participation
+from byzflow.aggregation import kappa_search, loss_calls, participation, server_round
 from byzflow.aggregation.declared_sizes import assess_protection, check_sizes
-from byzflow.aggregation.model_arrays import find_unnamed_statistics
+from byzflow.aggregation.model_arrays import find_counters, find_unnamed_statistics
 from byzflow.aggregation.participation import aggregate_round, compute_sample_f, resolve_aggregator
 from byzflow.aggregation.rank_checks import check_fsdp_aggregator
 from byzflow.aggregation.round_runner import RoundRunner
 from byzflow.aggregation.running_statistics import RunningStatistics
 from byzflow.aggregation.sender_history import COLUMNS, SenderHistory
 from byzflow.aggregation.server_loss import LossCheck
-from byzflow.aggregation.state_dicts import Records
+from byzflow.aggregation.state_dicts import Records, make_buffer_median
 from byzflow.aggregation.tolerance import Tolerance
 from byzflow.errors import ArgumentError, ExtraError, NonFiniteRows, NotEnoughSenders, RowsError, SpecError
 from byzflow.operators import Exclusion
@@ -152,7 +152,10 @@ def test_without_f_a_fifth_is_tolerated_or_the_shortfall_is_warned_of(spec, samp
     assert rule.describe_f(f, sampled, members, 100, "loss")[0] == level
 
 
-@pytest.mark.parametrize(("sampled", "members", "remedy"), [(10, 14, "needs 15 members"), (10, 15, "at least 15")])
+@pytest.mark.parametrize(
+    ("sampled", "members", "remedy"),
+    [(10, 14, "needs 15 members"), (10, 15, "at least 15"), (10, 16, "needs 19 members")],
+)
 def test_a_rule_that_needs_more_members_than_exist_is_named(sampled, members, remedy):
     assert remedy in Tolerance("bulyan").describe_f(1, sampled, members, 100, "loss")[1]
 
@@ -321,3 +324,51 @@ def test_a_slow_validation_is_reported_after_each_ten_seconds(monkeypatch, caplo
     loss_calls.LossCalls(runner).compute_losses(range(4))
     assert re.findall(r"after (\d) calls of server_loss and (\d+)", caplog.text) == [("2", "11"), ("4", "22")]
     assert (caplog.text.count("To shorten it"), caplog.text.count("max_validated")) == (1, 0)
+
+
+@pytest.mark.parametrize(("sizes", "mean"), [([3, 3], 1), ([3, 4], (12 + 7 * 4) / 19), ([2, 2, 2, 2], 1)])
+def test_sites_of_over_twice_the_median_size_widen_the_range_if_they_hold_over_a_third(sizes, mean):
+    statistics = make_statistics([1] * 12 + [4, 5, 5, 5][: len(sizes)], f=4, sizes=[1] * 12 + sizes)
+    assert statistics.average_changes()["running_mean"] == pytest.approx(mean)
+
+
+def test_the_median_of_buffers_tolerates_the_rules_f_if_the_rows_allow_it():
+    assert [make_buffer_median(byzflow.parse("krum", f=2), n).f for n in (3, 9)] == [1, 2]
+
+
+def test_the_norm_limit_of_ranks_is_three_times_the_smaller_of_two_peaks():
+    history = SenderHistory.from_entries([None] * 3)
+    history.mean_norms[:], history.peak_ratios[:], history.peak_norms[:] = [2, 2, 9], [2, 2, 9], [5, 5, 99]
+    assert history.estimate_norm_limit(1) == 12
+
+
+@pytest.mark.parametrize(
+    ("start", "change", "expected"),
+    [
+        ([1.0, 1], [-1, 9], [-1, 9]),
+        ([1.0, 1], [-2, 9], [-1, 4.5]),
+        ([1.0, 1], [-3, 9], [-3, 9]),
+        ([1.0, -1], [-2, 9], [-2, 9]),
+        ([], [], []),
+    ],
+)
+def test_a_stretch_that_alone_makes_a_nonnegative_array_negative_is_undone(start, change, expected):
+    step = SimpleNamespace(state={"latest_stretch": 2}, value={"a": np.array(change, float)})
+    server_round._keep_arrays_nonnegative(
+        RoundRunner(byzflow.parse("adaptive_mean", f=1)), step, {"a": np.array(start)}
+    )
+    assert step.value["a"].tolist() == expected
+
+
+def test_only_a_signed_number_after_unnamed_statistics_is_their_counter():
+    layer = [np.ones((2, 2)), *np.ones((4, 2))]
+    assert find_counters(dict(enumerate([*layer, np.array(1), np.array(1)]))) == [5]
+    assert find_counters(dict(enumerate([*layer, np.ones(1, int)]))) == []
+    assert find_unnamed_statistics(dict(enumerate([*np.ones((2, 2)), np.array(1)]))) == [0, 1]
+    assert find_unnamed_statistics(dict(enumerate([*np.ones((2, 2)), np.array(1, np.uint8)]))) == []
+
+
+def test_kappa_is_the_error_over_the_variance_of_the_worst_honest_set():
+    rows = torch.tensor([[1.0], [3], [11]])
+    sets = torch.tensor([[0, 1], [0, 2], [1, 2]])
+    assert kappa_search._find_worst_ratio(byzflow.parse("mean"), rows, sets) == (pytest.approx(9), 0)

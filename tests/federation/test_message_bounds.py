@@ -13,6 +13,7 @@ from byzflow.peers.compressing_peer import _Bases, _decode_offer
 from byzflow.peers.module_contract import ModuleContract
 from byzflow.peers.module_state import NameHashes, State
 from byzflow.peers.network import description_frames, protocol, tcp
+from byzflow.peers.network.description_frames import PENDING
 from byzflow.peers.network.latest import LatestInbox
 from byzflow.peers.network.local import MAX_TYPES_PER_SENDER, LocalNetwork, NodeMailbox, compute_wait_end
 from byzflow.peers.network.protocol import MAX_ROUND, Contract
@@ -278,3 +279,100 @@ def test_a_node_reaches_only_its_own_mailbox_and_its_neighbours():
         run_in_virtual_time(LocalNetwork(LINE).send(0, [2], "model", VECTOR, 0))
     with pytest.raises(FederationError, match="unknown node 3"):
         LocalNetwork(LINE).supervise("stop", None, [3])
+
+
+@pytest.mark.parametrize(("name", "is_linked"), [("first", True), ("third", False)])
+def test_a_node_that_dials_accepts_only_the_key_of_the_node_that_it_wants(name, is_linked):
+    async def run():
+        network = make_network(names={"first": 0, "third": 2})
+        link, _ = make_link()
+        link.peer = name
+        feed_bytes(link, encode_bytes(Frame("registered", 1, 0), 0))
+        network.hub = SimpleNamespace(keys="folder", keep=lambda url, serve, *rest, **options: serve(link))
+        with pytest.raises(LinkClosed, match="silent" if is_linked else "but third answers"):
+            await network._stay_connected(0, "url")
+
+    run_in_virtual_time(run())
+
+
+@pytest.mark.parametrize(("f", "seconds"), [(1, [10, 8, 4, 4]), (2, [10, 4, 2, 0])])
+def test_only_the_f_slowest_senders_use_up_their_deadline(f, seconds):
+    """One sender is prompt, one takes 4 s, and one is silent."""
+
+    async def run():
+        mailbox = NodeMailbox()
+        loop = asyncio.get_running_loop()
+        waits = []
+        for number in range(4):
+            mailbox.begin_round(number)
+            mailbox.deliver(Message("type", 1, "a", number))
+            loop.call_later(4, mailbox.deliver, Message("type", 1, "b", number))
+            began = loop.time()
+            await mailbox.collect("type", number, "abc", quorum=1, deadline=10, f=f)
+            waits.append(round(loop.time() - began))
+        return waits
+
+    assert run_in_virtual_time(run()) == seconds
+
+
+def test_an_asynchronous_inbox_keeps_a_value_for_as_many_collections_as_it_may_be_stale():
+    inbox = LatestInbox(staleness=1)
+    inbox.put(Message("type", 1, "a", 7))
+    assert (inbox.new_senders, inbox.claimed_rounds) == ({"a"}, {"a": 7})
+    heard = [inbox.collect("type", "ab") for _ in range(3)]
+    assert [(list(one.values), one.ages, set(one.lost)) for one in heard] == [
+        (["a"], {}, {"b"}),
+        (["a"], {"a": 1}, {"b"}),
+        ([], {}, set()),
+    ]
+    assert not inbox.new_senders
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "remedy"),
+    [
+        ("f", 2, "same file and data"),
+        ("data.classes", 2, "set it in the file"),
+        ("data.description", "x", "start them again together"),
+        ("aggregation.order", "x", "bridge"),
+        ("federation.exchange", "gradients", "or .updates."),
+        ("federation.exchange", "models", "same file and data"),
+        ("data.other", "gradients", "same file and data"),
+    ],
+)
+def test_each_differing_term_has_its_remedy(name, value, remedy):
+    with pytest.raises(ActorError, match=remedy):
+        CONTRACT.check_registration(Frame("register", 1, [1, "run", "schema", {"f": 1, name: value}]))
+
+
+@pytest.mark.parametrize(
+    ("node", "ours", "theirs", "found"),
+    [
+        (1, "agreed", PENDING, 1),
+        (1, PENDING, "agreed", 1),
+        (1, PENDING, PENDING, None),
+        (1, PENDING, None, None),
+        (True, PENDING, "agreed", None),
+    ],
+)
+def test_a_description_is_exchanged_only_if_exactly_one_side_lacks_it(node, ours, theirs, found):
+    own, other = (Contract("run", "", 1, terms={description_frames.TERM: term}) for term in (ours, theirs))
+    assert description_frames.find_other_stage(own, other.make_registration(node)) == found
+
+
+def test_an_encoder_carries_its_error_over_unless_the_steps_have_become_smaller():
+    encoder = compression.Encoder(OWN, bits=4)
+    model = OWN._replace(parameters=torch.linspace(-1, 1, 129))
+    decoded, change = encoder.encode(model, step=10)
+    error = model.parameters - decoded.parameters
+    assert len(change.codes) == 128
+    assert torch.allclose(encoder.encode(model, step=10)[0].parameters, model.parameters + error, atol=0.02)
+    encoder = compression.Encoder(OWN, bits=4)
+    encoder.encode(model, step=10)
+    assert torch.allclose(encoder.encode(model, step=0.1)[0].parameters, model.parameters, atol=0.01)
+
+
+@pytest.mark.parametrize(("step", "codes"), [(10, 128), (0.5, 256), (0.01, None)])
+def test_a_change_takes_more_bits_or_the_whole_model_until_its_error_is_half_a_step(step, codes):
+    _, change = compression.Encoder(OWN, bits=4).encode(OWN._replace(parameters=torch.arange(129.0).sin()), step)
+    assert (change and len(change.codes)) == codes

@@ -1,6 +1,7 @@
 """What f peers cannot make a `GossipPeer` do, and f + 1 can. The other peers are scripted, on a virtual clock."""
 
 import asyncio
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -10,9 +11,11 @@ from torch import nn
 from byzflow.actors.mailbox import Message
 from byzflow.aggregation import common_numbers
 from byzflow.errors import FederationError, QuorumLost
-from byzflow.peers import loop_peer
+from byzflow.operators import Exclusion
+from byzflow.peers import loop_peer, vector_aggregator
 from byzflow.peers.absences import Absences
 from byzflow.peers.catch_up import compute_median_buffer, compute_median_model, find_run_progress
+from byzflow.peers.compressing_peer import CompressingPeer
 from byzflow.peers.first_model import choose_first_state
 from byzflow.peers.links import Address
 from byzflow.peers.loop_peer import DONE, FIRST, LEAVING, MIXED, TRAINED, LoopPeer
@@ -21,9 +24,10 @@ from byzflow.peers.module_state import ModuleState, State
 from byzflow.peers.module_warnings import ModuleWarnings
 from byzflow.peers.network.messages import Heard
 from byzflow.peers.network.protocol import Contract
+from byzflow.peers.network.tcp import _Connection
 from byzflow.peers.notices import Notice, Notices
 from byzflow.peers.peer_log import PeerLog
-from byzflow.peers.vector_aggregator import VectorAggregator
+from byzflow.peers.vector_aggregator import LAGS, VectorAggregator
 from byzflow.registry.spec import parse
 from tests.virtual_time import run_in_virtual_time
 
@@ -48,10 +52,10 @@ def make_state(*numbers):
     return State(torch.tensor(numbers, dtype=torch.float32), NO_BUFFERS)
 
 
-def make_peer(count=5, f=1, connected=None, round=0):
+def make_peer(count=5, f=1, connected=None, round=0, kind=LoopPeer):
     """Return node 0, whose model is zero."""
     addresses = {node: Address("127.0.0.1", 1 + node, "127.0.0.1") for node in range(count)}
-    peer = LoopPeer(0, addresses, Contract("run", "", 1), make_state(0), f=f, timeout=TIMEOUT_S, keys=None)
+    peer = kind(0, addresses, Contract("run", "", 1), make_state(0), f=f, timeout=TIMEOUT_S, keys=None)
     peer._round = round
     for node in range(1, count) if connected is None else connected:
         peer.network.lines[node] = SimpleNamespace(enqueue=lambda *frame: None, link=SimpleNamespace(_stage="prefix"))
@@ -88,14 +92,16 @@ def test_the_quorum_is_2f_other_peers_unless_f_could_block_it(count, f, quorum):
         ([(MIXED, 7), (MIXED, 7)], 7, 8),
     ],
 )
-def test_a_peer_joins_a_running_run_only_on_the_word_of_more_than_f(offers, mixes, seconds):
+def test_a_peer_joins_a_running_run_only_on_the_word_of_more_than_f(offers, mixes, seconds, caplog):
     async def run():
         peer = make_peer()
         send_offers(peer, *offers)
         await join_run(peer)
         return peer.finished_mixes, round(read_clock())
 
+    caplog.set_level("INFO", "byzflow")
     assert run_in_virtual_time(run()) == (mixes, seconds)
+    assert ("the run has begun" in caplog.text) == (mixes > 0)
 
 
 def test_a_peer_gives_up_only_if_more_than_f_have_other_settings():
@@ -213,8 +219,8 @@ def receive_round(module, changes, missing=()):
 @pytest.mark.parametrize(("trainers", "is_kept"), [(1, True), (2, False)])
 def test_an_array_that_at_most_f_peers_train_keeps_its_bits(trainers, is_kept):
     module = ModuleState(nn.Linear(1, 1))
-    received = receive_round(module, [[1.0 + node, (1.0 + node) * (node < trainers)] for node in range(3)])
-    mixed, _ = make_mixer(MixOptions("geometric_median", f=1), 3).mix(module, received)
+    received = receive_round(module, [[1 + node / 9, 0.1 * (node < trainers)] for node in range(3)])
+    mixed, _ = make_mixer(MixOptions(f=1), 3).mix(module, received)
     assert (mixed.parameters[1] == received.start.parameters[1]) == is_kept
 
 
@@ -240,10 +246,9 @@ def test_an_array_that_at_most_f_peers_train_is_named_if_more_train_others(weigh
 @pytest.mark.parametrize(
     ("buffers", "expected"),
     [
-        ([[0, 4, 8], [0.5, 4, 8], [0, 4.5, 9]], [0, 4, 8]),
-        ([[0, 4, 8], [1, 4, 9], [-1, 4, 7]], [0, 4, 8]),
-        ([[0, 4, 9], [-2, 5, 8], [1, 3, 7]], [0, 4, 9]),
-        ([[8, 4, 0], [0, 4, 9], [0, 5, 7], [-1, 4, 11], [3, 3, 8]], [0, 4, 9]),
+        ([[0, 4, 9], [-1.9, 4, 8], [0, 6, 8]], [0, 4, 8]),
+        ([[0, 4, 9], [-2, 4, 8], [0, 6, 8]], [0, 4, 9]),
+        ([[8, 4, 0], [0, 4, 11], [-2, 4, 8]], [-2, 4, 8]),
     ],
 )
 def test_a_first_buffer_is_the_median_of_similar_ones_or_a_whole_one_that_is_not_among_the_f_farthest(
@@ -291,8 +296,8 @@ def test_missing_peers_that_have_a_quorum_of_their_own_are_reported_once(missing
 def test_other_models_that_keep_getting_a_tenth_of_the_weight_are_reported_once(weight, rounds, warnings, caplog):
     log = PeerLog(checks_mixing=True)
     for _ in range(rounds):
-        log._check_mixing(Received(0, 0, None, {0: None, 1: None}, (), ()), {"weights": {0: 9, 1: weight}})
-    assert len(caplog.records) == warnings
+        log.add_round(Received(0, 0, None, {0: None, 1: None}, (), ()), {"weights": {0: 9, 1: weight}})
+    assert caplog.text.count("mixing fails") == warnings
 
 
 @pytest.mark.parametrize(("lengths", "rejected"), [([2, 2, 3], [0, 1, 2]), ([2, 2, 2, 3], [3])])
@@ -327,3 +332,38 @@ def test_a_peer_that_does_not_train_for_three_rounds_says_so(trained, is_idle):
     sent = [notices.update({}, [1], has_trained) for has_trained in trained]
     assert sent[-1] == ({1: Notice(is_idle=True)} if is_idle else {})
     assert (0 in notices.add_findings({})["unusual"]) == is_idle
+
+
+@pytest.mark.parametrize(("has_equal_model", "lengths"), [(True, [64, 6]), (False, [64, 2, 6])])
+def test_a_compressing_peer_sends_its_whole_model_only_to_one_that_lacks_it(has_equal_model, lengths):
+    """A digest has 64 letters, a model 2 arrays, and a change 6."""
+
+    async def run():
+        peer = make_peer(count=2, f=0, kind=partial(CompressingPeer, bits=8))
+        connection = peer.network.lines[1] = _Connection(SimpleNamespace(open=True))
+        peer._on_connect(1)
+        digest = peer._first_digest if has_equal_model else "0" * 64
+        assert peer._check_state(None, digest) is None
+        await peer._receive_offer(Message(FIRST, digest, 1, 0))
+        assert bool(peer._offers[1]) == has_equal_model
+        peer._end_round(peer.state)
+        offer = await peer._publish_offer(loop_peer.Offer(TRAINED, make_state(1)))
+        assert offer.state.parameters.item() == pytest.approx(1, abs=0.01)
+        sent = [connection.outbox.get_nowait().frame.body[-1] for _ in range(connection.outbox.qsize())]
+        assert peer._check_state(None, sent[-1]) is None
+        assert peer._check_state(None, sent[-1][1:]) is not None
+        return list(map(len, sent))
+
+    assert run_in_virtual_time(run()) == lengths
+
+
+@pytest.mark.parametrize(("distance", "rounds", "standing"), [(6, 3, "lags"), (6.1, 3, "suspect"), (6.1, 2, "unusual")])
+def test_a_neighbour_is_suspect_after_three_exclusions_beyond_three_own_steps(distance, rounds, standing, monkeypatch):
+    exclusions = {1: Exclusion("reason", is_strong=True, agreement=-1.0)}
+    monkeypatch.setattr(vector_aggregator, "list_exclusions", lambda *arguments: exclusions)
+    aggregator = VectorAggregator(parse("screened_mean", f=1), 1, "own")
+    aggregator.list_exclusions = lambda nodes: {node: exclusions[node] for node in nodes}
+    aggregator.state[vector_aggregator.EXCLUDED_ROUNDS] = {1: rounds}
+    aggregator.measure_lag({1: torch.tensor([float(distance)])}, torch.tensor([2.0]), torch.zeros(1))
+    findings = aggregator.judge_nodes([1])
+    assert (1 in findings.suspects, findings.unusual.get(1) == LAGS) == (standing == "suspect", standing == "lags")

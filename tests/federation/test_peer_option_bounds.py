@@ -15,6 +15,7 @@ from byzflow.peers.module_state import ModuleState
 from byzflow.peers.vector_aggregator import check_single_layer
 from byzflow.registry.spec import parse
 from byzflow.transport.keys import Keys
+from tests.federation.loop_peers import WAIT_S, run_sites
 
 PEERS = [f"127.0.0.1:{port}" for port in range(1, 8)]
 MODEL = nn.Linear(1, 1)
@@ -41,7 +42,7 @@ def test_a_wrong_argument_is_named(options, error, reason):
         GossipPeer(**{"model": MODEL, "peers": PEERS, "index": 0} | options)
 
 
-@pytest.mark.parametrize(("aggregator", "f"), [("mean", 0), ("median", 2), ("krum(f=1)", 1)])
+@pytest.mark.parametrize(("aggregator", "f"), [("mean", 0), ("median", 2), ("trimmed_mean", 2), ("krum(f=1)", 1)])
 def test_without_f_a_rule_gets_a_fifth_of_the_peers_if_it_can_use_it(aggregator, f):
     assert make_mixer(MixOptions(aggregator), 7).operator.declared == f
 
@@ -127,3 +128,20 @@ def test_a_local_array_with_nan_gets_its_last_finite_values(value, expected):
     model.extra = torch.tensor(value)
     assert module.repair_local() == ["extra"] * (expected == [1, 2])
     assert model.extra.tolist() == pytest.approx(expected, nan_ok=True)
+
+
+def test_a_running_peer_joins_once_and_names_what_it_cannot_mix(caplog):
+    def run_site(peers, index):
+        model = add_array(torch.ones(2, 2))
+        model.first, model.last = (nn.Parameter(torch.ones(1), requires_grad=False) for _ in range(2))
+        with GossipPeer(model, peers, index, f=0, timeout=WAIT_S) as peer:
+            with pytest.raises(FederationError, match="joined already"):
+                peer.__enter__()
+            for array in (model.extra, model.first):
+                array += 1
+            peer.mix()
+            model.last += 1
+
+    run_sites(run_site, 2)
+    for names in ("medians (extra)", "changed (first)", "changed (first, last)"):
+        assert caplog.text.count(names) == 2

@@ -1,5 +1,6 @@
 """The options of `Robust` and the keys of a run-config: the last value that each accepts, and the first beyond."""
 
+from contextlib import nullcontext
 from math import inf
 from types import SimpleNamespace
 
@@ -13,6 +14,7 @@ from byzflow.registry.spec import parse
 from byzflow_flower import ClientLoss, Robust
 from byzflow_flower.robust import waiting
 from byzflow_flower.robust.grace import Grace
+from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.privacy import ServerNoise
 from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.run_config import read_options
@@ -248,3 +250,22 @@ def test_the_first_round_waits_for_five_quiet_seconds_and_two_minutes_at_most(la
     node_wait_clock.now = 1000
     waiting.wait_for_last_node(lambda: range(1 + int(min(node_wait_clock.now - 1000, last_arrival))), object())
     assert node_wait_clock.now == 1000 + seconds
+
+
+@pytest.mark.parametrize(("minimum", "is_refused"), [(3, False), (4, True)])
+def test_a_minimum_beyond_the_nodes_of_a_simulation_is_refused(minimum, is_refused):
+    sampling = waiting.Sampling(FedAvg(min_available_nodes=minimum), "train", "nodes")
+    with pytest.raises(FederationError, match="3 nodes exist") if is_refused else nullcontext():
+        sampling.wait_for_nodes(lambda: range(3), make_grid(3), count_needed=lambda sampled, connected: 5)
+
+
+@pytest.mark.parametrize(
+    ("asked", "listed", "members", "most", "expected", "largest"),
+    [(4, 8, 8, 9, 4, 4), (4, 8, 12, 9, 6, 7), (4, 8, 12, 5, 5, 5), (8, 8, 10, 99, 10, 10)],
+)
+def test_a_sample_counts_as_if_no_member_had_left(asked, listed, members, most, expected, largest):
+    nodes = Participants(None)
+    nodes.requests = [SimpleNamespace(metadata=SimpleNamespace(dst_node_id=node)) for node in range(asked)]
+    nodes.connected, nodes.num_members, nodes.max_sampled = frozenset(range(listed)), members, most
+    assert (nodes.count_expected(()), nodes.count_without_dropouts(())) == (expected, largest)
+    assert nodes.count_without_dropouts([0]) == largest - 1

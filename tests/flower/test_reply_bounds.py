@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from flwr.app import Error, Message, MetricRecord, RecordDict
+from flwr.app import ConfigRecord, Error, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from byzflow.errors import FederationError, RowsError
@@ -233,12 +233,12 @@ def test_f_failing_clients_cannot_end_a_run_whose_model_stays():
             return Message(Error(1, "broken"), reply_to=message)
 
         idle = make_client(lambda message, arrays, metrics: make_reply(message, message.content["arrays"], metrics))
-        clients = {place: make_client(answer) if place < failing else idle for place in range(4)}
-        return run_strategy(Robust(FedAvg(fraction_evaluate=0.0), "median", f=1), make_grid(4, clients), rounds=2)
+        clients = {place: make_client(answer) if place < failing else idle for place in range(5)}
+        return run_strategy(Robust(FedAvg(fraction_evaluate=0.0), "median", f=2), make_grid(5, clients), rounds=2)
 
-    run(1)
-    with pytest.raises(FederationError, match="2 clients failed"):
-        run(2)
+    run(2)
+    with pytest.raises(FederationError, match="3 clients failed"):
+        run(3)
 
 
 def test_validation_refuses_replies_that_are_differences():
@@ -271,3 +271,24 @@ def test_the_distances_of_a_large_model_are_estimated_from_spans_of_all_arrays(m
     models = [{name: array + shift for name, array in sent.arrays.items()} for shift in (1, 3)]
     distances = parts._estimate_distances(sent.view_updates(models, ["a", "b"]), sent.arrays)
     assert distances.tolist() == pytest.approx([20, 60])
+
+
+class OwnEvaluation(FedAvg):
+    def aggregate_evaluate(self, server_round, replies):
+        return MetricRecord({"seen": sorted(reply.content["metrics"]["accuracy"] for reply in replies)})
+
+
+@pytest.mark.parametrize(("asked", "distinct"), [(3, 1), (4, 2), (5, 1), (7, 3)])
+def test_an_evaluation_of_fewer_than_2f_plus_one_clients_tolerates_their_largest_minority(asked, distinct):
+    strategy = Robust(OwnEvaluation(), "median", f=2, strategy_metrics="clipped")
+    grid = make_grid(asked)
+    replies = grid.send_and_receive(strategy.configure_evaluate(1, to_record(ARRAYS), ConfigRecord(), grid))
+    assert len(set(strategy.aggregate_evaluate(1, replies)["seen"])) == distinct
+
+
+def test_an_error_of_the_strategy_on_an_unknown_label_skips_the_step():
+    messages = [make_message(node, config=ConfigRecord({"site": name})) for node, name in enumerate("abcde")]
+    replies = [Reply(message, "metrics", message.content["metrics"], 1) for message in messages]
+    labelled = Handover(replies, "examples", 2, "agreed", None, ClaimGuard("capped"))
+    with pytest.raises(StepFailed, match="unknown 'site'"):
+        labelled.call_strategy(SimpleNamespace(aggregate_train=lambda *arguments: {}["a"]), "train", 1, False)

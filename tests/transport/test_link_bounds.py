@@ -142,7 +142,16 @@ def test_refusals_fill_neither_the_log_nor_the_memory(caplog):
 
 @pytest.mark.parametrize(
     ("limit", "hosts", "aborted"),
-    [(4, "aab", []), (4, "baaa", [1]), (4, "aabc", []), (4, "baacd", [0]), (1, "a", []), (1, "aa", [0])],
+    [
+        (4, "aab", []),
+        (6, "baaaa", [1]),
+        (4, "baaa", [1]),
+        (6, "abbcdeb", [0]),
+        (4, "aabc", []),
+        (4, "baacd", [0]),
+        (1, "a", []),
+        (1, "aa", [0]),
+    ],
 )
 def test_a_new_handshake_replaces_the_oldest_of_its_host_or_of_all(limit, hosts, aborted):
     ended = []
@@ -347,3 +356,78 @@ def test_the_rate_of_an_arriving_frame_is_named():
     clock = SimpleNamespace(time=lambda: 2)
     link = SimpleNamespace(_stage="body", _body_length=4e6, _filled=1e6, _frame_started_at=0, _loop=clock)
     assert socket_link.describe_arrival(link) == "25% of 4 MB at 4 Mbit/s"
+
+
+def test_each_frame_has_its_own_time_and_a_link_sends_a_heartbeat_every_five_seconds():
+    async def run():
+        link, transport = make_link()
+        for sequence in range(5):
+            data = encode_bytes(Frame("", 0, np.zeros(1)), sequence)
+            for part in (data[:1], data[1:]):
+                feed_bytes(link, part)
+                await asyncio.sleep(6.1)
+        assert (link.open, link.frames_in, link.bytes_in, link._budget.used) == (True, 0, 5 * len(data), 0)
+        assert transport.written == [encode_bytes(Frame("", 0), sequence) for sequence in range(13)]
+
+    run_in_virtual_time(run())
+
+
+@pytest.mark.parametrize(("sent", "is_fault"), [(0, False), (1, True), (-1, True)])
+def test_only_a_connection_that_ends_within_a_frame_is_a_fault_and_returns_its_budget(sent, is_fault):
+    async def run():
+        link, _ = make_link()
+        feed_bytes(link, encode_bytes(Frame("a", 1, np.zeros(8)), 0)[:sent])
+        link.eof_received()
+        link.connection_lost(None)
+        assert (link.open, link.slow, link.refused.total(), link._budget.used) == (False, is_fault, is_fault, 0)
+
+    run_in_virtual_time(run())
+
+
+@pytest.mark.parametrize(
+    ("frames", "faults", "is_slow", "score"),
+    [(500, 0, False, 100), (500, 2, False, 80), (7, 1, True, 2), (0, 50, False, -100)],
+)
+def test_a_peer_earns_a_point_for_each_frame_and_loses_ten_for_each_fault(frames, faults, is_slow, score):
+    accounts = quota.Accounts(0, forget=False)
+    link = SimpleNamespace(peer="peer", frames_in=frames, refused={"reason": faults}, slow=is_slow)
+    accounts._register_link(link)
+    assert accounts.score("peer") == min(frames, 100)
+    accounts._unregister_link(link)
+    assert (accounts.score("peer"), accounts.links) == (score, {})
+
+
+def test_the_pause_between_dials_doubles_up_to_a_limit_and_restarts_after_a_lasting_link():
+    async def run():
+        pauses = []
+        lifetimes = [0, 0, 0, 0, 0, 6, 0]
+
+        async def serve(link):
+            await asyncio.sleep(lifetimes[len(pauses)])
+            return len(pauses) == len(lifetimes) - 1
+
+        async def dial(*arguments, **options):
+            return MemoryLink.pair()[0]
+
+        client = hub.Hub(random=SimpleNamespace(uniform=max))
+        client.dial = dial
+        await client.keep("tcp://127.0.0.1:1", serve, on_trouble=lambda url, error, pause: pauses.append(pause))
+        return pauses
+
+    assert run_in_virtual_time(run()) == [0.4, 0.8, 1.6, 3.2, 5, 0.4]
+
+
+@pytest.mark.parametrize(("clock", "skew"), [(1100.0, 100), (float("nan"), float("inf"))])
+def test_a_valid_handshake_sets_the_limits_and_notes_the_skew_of_the_clock(clock, skew, monkeypatch):
+    monkeypatch.setattr(handshake, "time", SimpleNamespace(time=lambda: 1000.0))
+
+    async def run():
+        caller, link = MemoryLink.pair()
+        link.certificate_error = ""
+        accepting = asyncio.create_task(handshake.accept_handshake(link, ["actors"], Limits(dims=1)))
+        await caller.send(Frame("handshake", 1, ["0.1.0", "n" * 99, "actors", clock, b"nonce"]))
+        await caller.send(Frame("ready", 1, (await caller.recv()).body[-1]))
+        await accepting
+        return link.said, link.skew, link.limits
+
+    assert run_in_virtual_time(run()) == ("n" * 64, skew, Limits(dims=1))
