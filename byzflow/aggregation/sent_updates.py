@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import glob
 import json
+import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
@@ -39,7 +40,7 @@ from byzflow.rows import Rows, Shifted, view_as_tensor
 
 SINGLE = "update"  # the name of an update that is one array
 FLOAT, INTEGER = "floating-point numbers", "integers"
-FLOAT_TYPES = ("float16", "bfloat16", "float32", "float64")
+REAL_TYPES = re.compile("bool|u?int(8|16|32|64)|b?float(16|32|64)")
 MAX_REASON_CHARS = 300
 
 
@@ -331,11 +332,16 @@ def _read_update(update: Any) -> Arrays:
     except (TypeError, ValueError, OverflowError):
         raise RowsError("it holds something else than arrays and numbers") from None
     for name, array in arrays.items():
-        is_dense = isinstance(array, np.ndarray) or (array.layout == torch.strided and not array.is_meta)
         dtype = str(array.dtype).removeprefix("torch.")
-        if not isinstance(name, str) or not is_dense or not dtype.startswith((*FLOAT_TYPES, "int", "uint", "bool")):
+        if not isinstance(name, str) or not _is_dense(array) or not REAL_TYPES.fullmatch(dtype):
             raise RowsError(f"{name!r} must be the name of a dense array of real numbers, and its dtype is {dtype}")
     return arrays
+
+
+def _is_dense(array: Leaf) -> bool:
+    if isinstance(array, np.ndarray):
+        return True
+    return array.layout == torch.strided and not (array.is_meta or array.is_nested or torch.nn.parameter.is_lazy(array))
 
 
 def _describe_structure(arrays: Arrays) -> str:

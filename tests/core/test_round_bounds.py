@@ -54,6 +54,22 @@ def test_an_update_of_another_form_is_rejected_with_its_reason(update, reason):
     assert reason in outcome.rejected.get(0, "")
 
 
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+@pytest.mark.parametrize(
+    "make_array",
+    [
+        lambda: torch.nested.nested_tensor([torch.ones(1).long(), torch.ones(2).long()]),
+        lambda: torch.empty(2, dtype=torch.uint4),
+        torch.nn.UninitializedParameter,
+    ],
+    ids=["nested", "4 bits", "lazy"],
+)
+def test_a_tensor_whose_numbers_cannot_be_read_is_rejected(make_array):
+    update = UPDATE | {"counts": torch.ones(2, dtype=torch.uint8)}
+    outcome = byzflow.RobustServer("median", 1).aggregate({0: update | {"counts": make_array()}, 1: update, 2: update})
+    assert "dense array of real numbers" in outcome.rejected[0]
+
+
 def test_the_first_form_needs_more_than_f_senders_and_then_stays():
     server = byzflow.RobustServer("median", 2)
     with pytest.raises(RowsError, match="more than f=2 senders"):
