@@ -141,6 +141,11 @@ def test_a_running_peer_joins_once_and_names_what_it_cannot_mix(caplog):
                 array += 1
             peer.mix()
             model.last += 1
+            model.bias.data += nan
+            with pytest.raises(ModelError, match="finite parameters"):
+                peer.mark_start()
+        with pytest.raises(FederationError, match="needs connected peers"):
+            peer.mark_start()
 
     run_sites(run_site, 2)
     for names in ("medians (extra)", "changed (first)", "changed (first, last)"):
