@@ -70,7 +70,7 @@ def write_record(record: Path, python: str = sys.executable) -> None:
         write_archive(ROOT, names.splitlines(), draft / PAGES)
         (draft / DIGESTS).write_text(list_digests(draft))
         shutil.move(draft, record)
-    # This writes a file beside the record.
+    # This adds to classes.json, beside the record.
     subprocess.run([python, "-B", FOLDER / "classes.py", record], check=True, timeout=STEP_TIMEOUT_S)
     pack_record(record)
 

@@ -72,10 +72,9 @@ def describe_unpickling_problem(name, attributes):
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_each_released_class_is_found_and_gets_its_new_attributes():
     faults = {}
-    for release in RELEASES:
-        for name, attributes in json.loads((FOLDER / f"classes_{release}.json").read_text()).items():
-            if fault := describe_unpickling_problem(name, attributes):
-                faults[name] = fault
+    for name, attributes in json.loads((FOLDER / "classes.json").read_text()):
+        if fault := describe_unpickling_problem(name, attributes):
+            faults[name] = fault
     accepted = {name for names in ACCEPTED.values() for name in names.split()}
     remaining = [
         f"{name}: {fault}" for name, fault in faults.items() if accepted.isdisjoint((name, name.split(":")[1]))

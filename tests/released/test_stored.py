@@ -157,7 +157,7 @@ def test_a_new_record_is_complete_and_is_written_once(tmp_path: Path) -> None:
     assert json.loads((record / "run/ledger/server.jsonl").read_text().splitlines()[-1])["order"] == SUM_ORDER
     assert '"sizes"' in (record / "run/sized_ledger/server.jsonl").read_text()
     assert "  held_objects.json.gz\n" in digests
-    assert "byzflow.errors:SpecError" in json.loads((tmp_path / "classes_9.9.9.json").read_text())
+    assert "byzflow.errors:SpecError" in dict(json.loads((tmp_path / "classes.json").read_text()))
     run_open_all_script(record, "run")
     with pytest.raises(SystemExit, match="raise the version first"):
         write_record(record)

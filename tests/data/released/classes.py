@@ -1,9 +1,10 @@
 """Lists the classes that a release let users hold, by the names under which pickle stores them.
 
-    python classes.py RECORD    # with that release installed; writes classes_RELEASE.json beside RECORD
+    python classes.py RECORD    # with that release installed; adds to classes.json beside RECORD
 
 These are the classes of `interface.json`, the operators, the errors, and all classes that the annotations of their
-public fields and methods name. Each stands with the attributes that its instances store.
+public fields and methods name. Each stands with the attributes that its instances store. A class has one entry
+for each list of attributes that it has had in any release.
 """
 
 import ast
@@ -86,5 +87,7 @@ if __name__ == "__main__":
     warnings.simplefilter("ignore")
     record = Path(sys.argv[1])
     classes = list_classes(json.loads((record / "interface.json").read_text(encoding="utf-8"))["names"])
-    lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(attributes)}" for name, attributes in classes.items())
-    record.with_name(f"classes_{record.name}.json").write_text(f"{{\n{lines}\n}}\n", encoding="utf-8")
+    listing = record.with_name("classes.json")
+    earlier = json.loads(listing.read_text(encoding="utf-8")) if listing.exists() else []
+    lines = ",\n".join(sorted({json.dumps(entry) for entry in (*earlier, *classes.items())}))
+    listing.write_text(f"[\n{lines}\n]\n", encoding="utf-8")
