@@ -42,6 +42,7 @@ from byzflow.learning.partitions import OWN
 from byzflow.learning.sample_loss import SampleLoss
 from byzflow.learning.together import STACKABLE_MODELS, LearnerGroup, UnstackedGroup
 from byzflow.learning.trained_model import DECIMAL, detect_decimal, make_metadata
+from byzflow.peers.network.messages import NodeId
 
 
 @dataclass(frozen=True)
@@ -133,27 +134,36 @@ def _choose_best_metric(resolved: Resolved, learners: Learners) -> str | None:
     return "loss" if model.keep is None and solver is not None and solver.is_robust and can_score else None
 
 
-def build_federation(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> Federation:
-    """Return the federation of a configuration, with all nodes in this process or on its workers."""
+def _adapt_to_simulation(config: Config) -> Config:
+    """Return the configuration that a simulation resumes with. Raises SpecError for the settings of `byzflow node`."""
     if config.data.partition == OWN:
         raise SpecError("data.partition: own is for `byzflow node`: start `byzflow node FILE --id ID` on each machine")
     for key in ("keep_checkpoints", "exclude_nodes"):
         if getattr(config.federation, key):
-            raise SpecError(
-                f"federation.{key}: applies only to the server of `byzflow node`: remove it in a simulation"
-            )
+            problem = f"federation.{key}: applies only to the server of `byzflow node`"
+            raise SpecError(f"{problem}: remove it in a simulation")
     config = adapt_simulation_to_checkpoint(config)
     if config.nodes.backend.startswith("tcp:"):
-        raise SpecError(
-            f"nodes.backend: code never travels to {config.nodes.backend}: run `byzflow node` there, one process a node"
-        )
-    config, worker_options = place_on_backend(config)
+        problem = f"nodes.backend: code never travels to {config.nodes.backend}"
+        raise SpecError(f"{problem}: run `byzflow node` there, one process a node")
+    return config
+
+
+def _choose_roles(config: Config, resolved: Resolved) -> dict[NodeId, str]:
+    """Return each node's role. Nodes of a star in this process have one model, so by default only one evaluates it."""
+    has_one_model = resolved.star and config.nodes.backend == INLINE
+    if not has_one_model or config.data.own_test is not None or config.nodes.roles != NodesSection().roles:
+        return dict(resolved.roles)
+    evaluator = next(node for node in resolved.trainers if node not in resolved.byzantine)
+    return {node: role if node == evaluator else "train" for node, role in resolved.roles.items()}
+
+
+def build_federation(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> Federation:
+    """Return the federation of a configuration, with all nodes in this process or on its workers."""
+    config, worker_options = place_on_backend(_adapt_to_simulation(config))
     section, run_plan = config.federation, make_plan(config, graph)
     resolved, inline = run_plan.resolved, config.nodes.backend == INLINE
-    roles, operator = dict(resolved.roles), resolved.aggregator
-    if resolved.star and inline and config.data.own_test is None and config.nodes.roles == NodesSection().roles:
-        evaluator = next(node for node in resolved.trainers if node not in resolved.byzantine)
-        roles = {node: role if node == evaluator else "train" for node, role in roles.items()}  # all have one model
+    roles, operator = _choose_roles(config, resolved), resolved.aggregator
     makers = run_plan.learners.makers
     nodes = [make() if inline else VirtualNode(make, node, roles[node]) for node, make in makers.items()]
     if resolved.star and resolved.solver is None:

@@ -90,18 +90,8 @@ class _TextReader:
         if self.is_prediction:  # columns that the model lacks are ignored
             self.numbers = {name: column for name, column in self.numbers.items() if self._is_in_model(name)}
         numeric = {name for name in self.numbers if self._is_numeric(name)}
-        detect_thousands = self._apply_trained_mark if self.is_prediction else self._detect_thousands_marks
-        decimals = {mark for name in numeric for mark in self.numbers[name].decimals}
-        numbers = {}  # the columns that are read again, without their marks of thousands
-        for name in layout.used:
-            if name in numeric:
-                marks = detect_thousands(name, decimals)
-                if marks:
-                    numbers[name] = NumberBuilder(layout.get_missing(name), marks, rows, narrow)
-        for name in numeric:  # the ambiguous cells are decided now, so they show a decimal mark too
-            thousands = numbers[name].thousands if name in numbers else ""
-            for mark in self.numbers[name].ambiguous:
-                decimals.add(OTHER_MARK[mark] if mark in thousands else mark)
+        thousands, decimals = self._decide_marks(numeric)
+        numbers = {name: NumberBuilder(layout.get_missing(name), thousands[name], rows, narrow) for name in thousands}
         words = self._make_missing_word_builders(numeric)
         if numbers or words:
             self._feed_builders(numbers, words, is_first=False)
@@ -115,6 +105,16 @@ class _TextReader:
         table.hidden = self.hidden
         decimal = decimals.pop() if len(decimals) == 1 else ""
         return table, decimal
+
+    def _decide_marks(self, numeric: set[str]) -> tuple[dict[str, str], set[str]]:
+        """Return the marks of thousands of each column that has some, and the decimal marks of all columns."""
+        detect_thousands = self._apply_trained_mark if self.is_prediction else self._detect_thousands_marks
+        decimals = {mark for name in numeric for mark in self.numbers[name].decimals}
+        thousands = {name: detect_thousands(name, decimals) for name in self.layout.used if name in numeric}
+        for name, marks in thousands.items():  # the ambiguous cells are decided now, so they show a decimal mark too
+            for mark in self.numbers[name].ambiguous:
+                decimals.add(OTHER_MARK[mark] if mark in marks else mark)
+        return {name: marks for name, marks in thousands.items() if marks}, decimals
 
     def _make_missing_word_builders(self, numeric: set[str]) -> dict[str, WordBuilder]:
         """Return a builder for each column whose words the first scan did not keep."""

@@ -300,48 +300,53 @@ def convert_audit(audit: RoundAudit) -> Round:
     def get_name(node: int) -> str:
         return name_node(node, audit.names.get(node))
 
+    def list_names(nodes: Iterable[int]) -> list[str]:
+        return [get_name(node) for node in nodes]
+
     def rename(values: Mapping[int, Any]) -> dict[str, Any]:
         return {get_name(node): value for node, value in values.items()}
 
+    def rename_senders(values_by_text_id: Mapping[str, Any]) -> dict[str, Any]:
+        return rename({node: values_by_text_id[str(node)] for node in senders if str(node) in values_by_text_id})
+
+    senders = {**audit.weights, **audit.distances}
     rejected = {entry.node_id: entry.reason for entry in audit.rejected if entry.malformed}
     absent = {entry.node_id: entry.reason for entry in audit.rejected if not entry.malformed}
     failed = {node: reason for node, reason in absent.items() if CLIENT_ERROR.match(reason)}
     node_ids = {node: str(node) for node in audit.names}  # as `exclude_nodes` takes them
     node_ids |= {node: repr(cid) for node, cid in audit.client_ids.items()}
-    senders = {**audit.weights, **audit.distances}
-    sources = audit.basis.get("sources", {})
     claims = {int(node): text for node, text in audit.basis.get("claims", {}).items() if node.isdecimal()}
-    exclusions = {str(node): audit.exclusions[node] for node in senders if node in audit.exclusions}
-    exclusions |= audit.basis.get("dropped", {})
+    exclusions = {str(node): reason for node, reason in audit.exclusions.items()}
+    dropped = audit.basis.get("dropped", {})
     return Round(
         number=audit.server_round,
-        participants=[get_name(node) for node in {**senders, **rejected, **absent}],
+        participants=list_names({**senders, **rejected, **absent}),
         weights=rename(audit.weights),
         sizes=rename(audit.sizes),
         suspects=None if audit.suspects is None else rename(audit.suspects),
         rejected=rename(dict.fromkeys(audit.excluded, "excluded after malformed replies") | rejected),
         missing=rename({node: reason for node, reason in absent.items() if node not in failed}),
         failed=rename(failed),
-        departed=[get_name(node) for node in audit.departed],
+        departed=list_names(audit.departed),
         unusual=rename(audit.unusual),
         problem=audit.kept_model,
         server=FLOWER,
-        set_aside=[get_name(node) for node in audit.set_aside],
-        unmatched_exclusions=[get_name(node) for node in audit.unmatched_exclusions],
-        joined=[get_name(node) for node in audit.joined],
+        set_aside=list_names(audit.set_aside),
+        unmatched_exclusions=list_names(audit.unmatched_exclusions),
+        joined=list_names(audit.joined),
         abandoned=audit.abandoned,
         kept_folder=audit.kept_folder,
         node_ids=rename(node_ids),
         time=audit.time,
         losses=rename(audit.losses),
         examples=rename(audit.examples),
-        trusted=None if audit.trusted is None else [get_name(node) for node in audit.trusted],
+        trusted=None if audit.trusted is None else list_names(audit.trusted),
         validation=audit.validation,
-        exclusions={get_name(node): exclusions[str(node)] for node in senders if str(node) in exclusions},
+        exclusions=rename_senders({**exclusions, **dropped}),
         basis=audit.basis,
         claims=rename(claims),
-        filtered=[get_name(node) for node in senders if str(node) in audit.basis.get("dropped", ())],
-        sources={get_name(node): sources[str(node)] for node in senders if str(node) in sources},
+        filtered=list_names(node for node in senders if str(node) in dropped),
+        sources=rename_senders(audit.basis.get("sources", {})),
     )
 
 
