@@ -113,8 +113,8 @@ OLD_PICKLE_NAMES = {
     | {"_trail", "_uses_flower_loop", "_wrapped"},
     "byzflow.server": {"_given_f", "_policy", "_spec", "_auto_rule", "_round_pool"}
     | {"_repeats", "_rounds", "_rule", "_server_loss"},
-    "byzflow_lightning.deprecated": {"_audits", "_record", "_auto", "_deferred", "_guard", "_replay_log", "_rule"}
-    | {"_should_audit"},
+    "byzflow_lightning.old_pickles": {"_audits", "_record", "_auto", "_deferred", "_guard", "_replay_log", "_rule"}
+    | {"_should_audit", "_trigger"},
 }
 
 

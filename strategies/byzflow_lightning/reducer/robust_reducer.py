@@ -27,7 +27,7 @@ from byzflow.common.deprecation import accept_old_arguments
 from byzflow.common.old_pickles import set_attributes
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.verdicts.verdict import Verdict
-from byzflow_lightning import deprecated
+from byzflow_lightning import deprecated, old_pickles
 from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer import checks, plain_state
 from byzflow_lightning.reducer.auto_choice import AutoChoice, fill_defaults, warn_of_default
@@ -209,7 +209,7 @@ class RobustReducer(deprecated.RobustReducer):
         return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        set_attributes(self, state if "byzflow.parts" in state else deprecated.convert_reducer_state(state))
+        set_attributes(self, state if "byzflow.parts" in state else old_pickles.convert_reducer_state(state))
         parts = vars(self).pop("byzflow.parts")
         auto = None
         aggregator = parts["aggregator"]

@@ -20,7 +20,7 @@ from byzflow.learning.job_attack import Row, make_probe, resolve_attack
 from byzflow.learning.training import extract_loss
 from byzflow.operators import Attack, Operator
 from byzflow.verdicts.verdict import Verdict
-from byzflow_lightning import batches
+from byzflow_lightning import batches, old_pickles
 from byzflow_lightning.ddp.hooks import restore_attribute, set_attribute, unwrap_method
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.auto_choice import AutoChoice, log_choice
@@ -183,12 +183,8 @@ class VirtualWorkers(Callback):
         return state | {"_restore_step": None, "_device": torch.device("cpu")}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        if "_has_stepped" not in state:  # version 0.1 had other parts
-            aggregator = state["aggregator"] if "aggregator" in state else state["operator"]
-            poison = None if state.get("_trigger") else state["poison"]
-            attackers = state["n"], state["f"], state["attack"]
-            VirtualWorkers.__init__(self, *attackers, aggregator, state["beta"], poison, state["split"])
-            vars(self)["aggregation"] = state["aggregation"]
+        if "_has_stepped" not in state:
+            old_pickles.convert_virtual_workers(self, state, VirtualWorkers.__init__)
         set_attributes(self, state | vars(self))
         if "_momenta" not in vars(self):  # since version 0.8
             self._create_live_parts()
