@@ -34,6 +34,7 @@ class ProcessBackend(LinkBackend):
     """
 
     scheme = "process"
+    _direct_socket: socket.socket | None = None
 
     @classmethod
     def from_url(cls, url: str, **options: Any) -> Self:
@@ -48,8 +49,6 @@ class ProcessBackend(LinkBackend):
         self.threads = threads
         self._process: ChildProcess | None = None
         self._pid: int | None = None
-        self._direct_socket: socket.socket | None = None
-        self._called_names: set[str] = set()
         self._is_closed = False
 
     @property
@@ -70,7 +69,7 @@ class ProcessBackend(LinkBackend):
                 self._direct_socket, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
                 with child_end:
                     socket.send_fds(control, [b"+"], [child_end.fileno()])
-                self._called_names.clear()
+                self._called_names: set[str] = set()
                 link.bypass = self._send_directly
             return link
         except BaseException:

@@ -14,6 +14,7 @@ from byzflow.actors.host import Host, Route
 from byzflow.actors.mailbox import Message
 from byzflow.actors.offers import EXCLUSIVE, Allowlist
 from byzflow.actors.rpc import CALL_KINDS, CANCEL_TIMEOUT_S, MAX_OPEN_REQUESTS, Rpc
+from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import ActorError, WorkerDied, WorkerGone
 from byzflow.transport.link import Link
 
@@ -28,6 +29,9 @@ class LinkBackend(Backend):
         self._name = ""
         self._room = asyncio.Semaphore(MAX_OPEN_REQUESTS)
         self._classes: dict[int, Any] = {}  # of the objects
+
+    def __setstate__(self, state: Any) -> None:
+        make_setstate(_room=asyncio.Semaphore(MAX_OPEN_REQUESTS), _classes={})(self, state)
 
     @abstractmethod
     async def connect(self, name: str) -> Link:

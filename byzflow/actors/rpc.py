@@ -44,6 +44,8 @@ class Rpc:
     WorkerDied, and requests of the other end are cancelled.
     """
 
+    _cancelled_number: int | None = None  # a direct call may be dispatched after its cancellation
+
     def __init__(self, link: Link, handle: RequestHandler, *, limit: int | None = None) -> None:
         """`async with handle(kind, arguments)` answers a request of the other end. At most `limit` of them run at once.
 
@@ -59,7 +61,6 @@ class Rpc:
         self._answering: set[int] = set()
         """Requests whose answer is being sent. A cancellation would take the answer from a caller that waits for it."""
         self._close_reason = ""
-        self._cancelled_number: int | None = None  # a direct call may be dispatched after its cancellation
 
     @property
     def has_ended(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import GraphError
 from byzflow.graph.nodes import ComputationGraph, GraphInput, GraphNode, MessageSource
 
@@ -33,6 +34,9 @@ class GraphBuilder:
         self._nodes: list[GraphNode] = []
         self._names: set[str] = set()
         self._last_numbers: dict[str, int] = {}  # by the base of a name
+
+    def __setstate__(self, state: Any) -> None:
+        make_setstate(_names=set(), _last_numbers={})(self, state)  # only a builder without nodes can be pickled
 
     def input(self, name: str) -> LazyNode:
         """Add an input that is given when the graph runs."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import dataclasses
 import io
@@ -15,6 +16,7 @@ from pkgutil import resolve_name
 import pytest
 
 import byzflow
+from byzflow.actors.process import ProcessBackend
 from byzflow.common.renamed import PICKLED_CLASSES
 from byzflow.errors import UnknownOperator
 from byzflow.federation import Supervision
@@ -131,6 +133,27 @@ def test_pickles_open_without_a_warning_and_work_as_in_their_release(release, he
 def test_a_strategy_of_the_older_api_guards_its_metric_function(release, held_objects):
     strategy = pickle.loads(held_objects.read_objects(FOLDER / release)["strategy of the older API"][0])
     assert strategy._inner.guard is get_run(strategy.robust).wrapped.guard
+
+
+def test_an_empty_graph_builder_of_an_earlier_release_names_its_nodes():
+    builder = pickle.loads(b"cbyzflow.graph.builder\nGraphBuilder\n)\x81}V_nodes\n]sb.")
+    assert builder.input("rows").apply("median").apply("median").source == "median_2"
+
+
+@pytest.mark.slow
+def test_an_unstarted_backend_of_an_earlier_release_runs_a_call():
+    state = {"_rpc": None, "_running": None, "_route": None, "_name": "", "threads": 1, "_process": None, "_pid": None}
+    backend = object.__new__(ProcessBackend)
+    backend.__setstate__(state)
+
+    async def call_worker():
+        await backend.start("worker")
+        try:
+            return await backend.call(abs, (-3,))
+        finally:
+            await backend.close()
+
+    assert asyncio.run(call_worker()) == 3
 
 
 @pytest.mark.parametrize("load", [lambda data: pickle.loads(data), pickle._loads])
