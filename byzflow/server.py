@@ -39,7 +39,7 @@ from byzflow.operators import Operator
 from byzflow.registry.auto import USE_AUTO, describe_choice, replace_auto
 from byzflow.registry.policies import RULE_KEY, read_policy
 from byzflow.registry.spec import format_stored_spec, parse
-from byzflow.verdicts.hosts import HOSTS_BY_NAME, SERVER, Host
+from byzflow.verdicts.hosts import HOSTS_BY_NAME, SERVER, RoundHost
 from byzflow.verdicts.round_log import RoundLog, append_round
 from byzflow.verdicts.rounds import MAX_NAMES, Round, convert_report
 from byzflow.verdicts.tables import shorten_line
@@ -85,7 +85,7 @@ class _Session(ServerSession):
     def __init__(
         self,
         rule: Tolerance,
-        host: Host,
+        host: RoundHost,
         server_loss: Any = None,
         max_validated: int | None = None,
         trusted: Collection[Sender] = (),
@@ -117,7 +117,7 @@ class _Session(ServerSession):
         }
 
 
-def _convert_old_pickle(attributes: dict[str, Any], host: Host) -> _Session:
+def _convert_old_pickle(attributes: dict[str, Any], host: RoundHost) -> _Session:
     """Return the session of a server that version 0.13 or an earlier one has pickled, and remove its old parts."""
     session = object.__new__(_Session)
     vars(session).update(vars(attributes["_runner"]), host=host)

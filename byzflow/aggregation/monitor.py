@@ -17,7 +17,7 @@ from byzflow.engine.screening import ScreenedMixing
 from byzflow.errors import sanitize_line
 from byzflow.operators import Operator
 from byzflow.rows import AnyRows, Rows
-from byzflow.verdicts.hosts import Host
+from byzflow.verdicts.hosts import RoundHost
 from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS
 
 # An odd number also finds an attack in each second round.
@@ -89,7 +89,7 @@ class Monitor:
         updates: Observation,
         frozen: Mapping[str, Collection[Hashable]],
         aggregate: Any,
-        host: Host,
+        host: RoundHost,
     ) -> list[str]:
         """Return the new warnings after a round. `frozen` has the senders that change each frozen array."""
         if not f or len(updates.senders) <= 2 * f:  # missing senders vote for no change, and lower all limits
@@ -151,7 +151,7 @@ def _is_sparse(sample: NDArray[Any]) -> bool:
 
 
 def _describe_frozen(
-    operator: Operator, f: int, frozen: Mapping[str, Collection[Hashable]], aggregate: Any, host: Host
+    operator: Operator, f: int, frozen: Mapping[str, Collection[Hashable]], aggregate: Any, host: RoundHost
 ) -> Iterator[str]:
     """Yield a warning for the arrays that the other senders still change a little, and one for those that stay."""
     passes = ArrayPasses(Rows.of([aggregate]))

@@ -34,7 +34,7 @@ from byzflow.errors import ByzflowError, SpecError, sanitize_line
 from byzflow.operators import Operator
 from byzflow.registry.auto import list_server_state
 from byzflow.verdicts.evidence import FILTERED, SENTENCES, Source, is_credible
-from byzflow.verdicts.hosts import Host
+from byzflow.verdicts.hosts import RoundHost
 from byzflow.verdicts.protection import UNSUITABLE, WRONG, Basis
 
 TRUSTED = "trusted"
@@ -70,7 +70,7 @@ class RoundRunner:
     needs_audit = True
     tolerates_minority = False
     """Whether f is the largest minority of the round."""
-    host = Host()
+    host = RoundHost()
     raised_f = 0
     """The f of the latest round, if the aggregator has raised it. `f` stays the one from which each round starts."""
     _logged_subjects: Mapping[str, tuple[Any, ...]] = {}  # by kind of line

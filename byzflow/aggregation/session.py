@@ -12,7 +12,7 @@ from byzflow.aggregation.round_updates import RoundUpdates
 from byzflow.aggregation.server_loss import check_max_validated, check_server_loss
 from byzflow.aggregation.server_round import RoundResult
 from byzflow.aggregation.tolerance import Tolerance
-from byzflow.verdicts.hosts import Host
+from byzflow.verdicts.hosts import RoundHost
 
 
 class ServerSession(RoundRunner):
@@ -20,7 +20,7 @@ class ServerSession(RoundRunner):
 
     _logged_tolerance = (-1, INFO)  # f, and the level of its line
 
-    def __init__(self, rule: Tolerance, host: Host) -> None:
+    def __init__(self, rule: Tolerance, host: RoundHost) -> None:
         super().__init__(*rule.choose_operator(rule.first_f))
         self.rule = rule
         self.host = host

@@ -43,7 +43,7 @@ SIGNAL_CHECK_S = 1.0
 Result = TypeVar("Result")
 
 
-class Host(NamedTuple):
+class LoopHost(NamedTuple):
     """What a framework that runs the training loop tells its peer."""
 
     planned_mixes: int | None = None
@@ -52,8 +52,11 @@ class Host(NamedTuple):
     release: str = ""  # whose "auto" a resumed run keeps
 
 
-def set_host(peer: GossipPeer, host: Host) -> None:
+def set_host(peer: GossipPeer, host: LoopHost) -> None:
     peer._loop_host = host
+
+
+Host = LoopHost  # the released name
 
 
 class _Round:
@@ -117,7 +120,7 @@ class GossipPeer:
     _first_buffers = "whole"
     _compression: str | None = None
     _finished_mixes = 0
-    _loop_host = Host()
+    _loop_host = LoopHost()
     round = _Round()
 
     def __init__(

@@ -7,7 +7,7 @@ from logging import DEBUG, INFO, WARNING
 
 
 @dataclass(frozen=True)
-class Host:
+class RoundHost:
     """How one entry point names its options, and where it logs. The defaults are those of a federation's server."""
 
     name: str = ""
@@ -24,15 +24,15 @@ class Host:
     """The log's level for an exclusion, and for one that recurs."""
 
 
-FLOWER = Host(
+FLOWER = RoundHost(
     "Robust",
     'Robust(strategy, "auto", f={})',
     faster_validation=("max_validated", "pool"),
     logger="flwr",
     exclusion_levels=(INFO, DEBUG),
 )
-SERVER = Host("RobustServer", 'RobustServer("auto", f={})', faster_validation=("max_validated", "pool"))
-PEER = Host(
+SERVER = RoundHost("RobustServer", 'RobustServer("auto", f={})', faster_validation=("max_validated", "pool"))
+PEER = RoundHost(
     "GossipPeer",
     "f={} at all peers",
     loss_option="validation_loss",
@@ -41,3 +41,4 @@ PEER = Host(
     has_trusted_nodes=False,
 )
 HOSTS_BY_NAME = {host.name: host for host in (FLOWER, SERVER, PEER)}
+Host = RoundHost  # the released name

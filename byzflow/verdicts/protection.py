@@ -19,7 +19,7 @@ class Basis(TypedDict, total=False):
     is_raised: bool
     """Whether gross faults have raised this round's f."""
     host: str
-    """The class that tolerates a fifth without a given f, as the name of a `Host`."""
+    """The class that tolerates a fifth without a given f, as the name of a `RoundHost`."""
     first_loss: float
     loss: float
     next_loss: float

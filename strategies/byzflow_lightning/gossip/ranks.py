@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from byzflow.errors import ByzflowError, FederationError, SpecError
-from byzflow.peers.gossip_peer import SIGNAL_CHECK_S, GossipPeer, Host, set_host
+from byzflow.peers.gossip_peer import SIGNAL_CHECK_S, GossipPeer, LoopHost, set_host
 from byzflow.peers.module_state import ModuleState
 from byzflow_lightning.gossip.other_callbacks import find_callbacks
 from byzflow_lightning.internals import raise_after_sigterm
@@ -46,7 +46,7 @@ class Site:
 
     def join(self, planned_mixes: int | None, release: str) -> None:
         if self._peer is not None:
-            set_host(self._peer, Host(planned_mixes, partial(raise_after_sigterm, self._trainer), release))
+            set_host(self._peer, LoopHost(planned_mixes, partial(raise_after_sigterm, self._trainer), release))
         self.call_peer(GossipPeer.__enter__)
 
     def call_peer(self, method: Callable[[GossipPeer], object]) -> None:
