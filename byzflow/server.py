@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from byzflow.aggregation.declared_sizes import check_sizes
 from byzflow.aggregation.monitor import resemble_models
+from byzflow.aggregation.old_pickles import convert_server
 from byzflow.aggregation.participation import MIN_ASKED, LogBackoff, resolve_aggregator
 from byzflow.aggregation.round_runner import node_sort_key
 from byzflow.aggregation.sent_updates import (
@@ -37,7 +38,7 @@ from byzflow.common.output_files import prepare_rounds_file
 from byzflow.errors import ArgumentError, CheckpointError, RowsError, SpecError
 from byzflow.operators import Operator
 from byzflow.registry.auto import USE_AUTO, describe_choice, replace_auto
-from byzflow.registry.policies import RULE_KEY, read_policy
+from byzflow.registry.policies import read_policy
 from byzflow.registry.spec import format_stored_spec, parse
 from byzflow.verdicts.hosts import HOSTS_BY_NAME, SERVER, RoundHost
 from byzflow.verdicts.round_log import RoundLog, append_round
@@ -117,23 +118,6 @@ class _Session(ServerSession):
         }
 
 
-def _convert_old_pickle(attributes: dict[str, Any], host: RoundHost) -> _Session:
-    """Return the session of a server that version 0.13 or an earlier one has pickled, and remove its old parts."""
-    session = object.__new__(_Session)
-    vars(session).update(vars(attributes["_runner"]), host=host)
-    session.journal = attributes.pop("_rounds")
-    session.repeats = attributes.pop("_repeats")
-    session.server_loss = attributes.pop("_server_loss")
-    session.rule = attributes.pop("_rule", None)
-    if session.rule is None:  # up to version 0.10; 0.9 stored only the rule of its policy
-        policy = attributes.pop("_policy", None) or read_policy({RULE_KEY: attributes.get("_auto_rule", "")})
-        has_loss = session.server_loss is not None
-        session.rule = Tolerance(attributes["_spec"], attributes["_given_f"], policy=policy, has_validation=has_loss)
-        session.pool = attributes.pop("_round_pool", None)
-        session.tolerates_minority = session.rule.tolerates_minority
-    return RobustServer._unpickle_session(session.pack())
-
-
 class RobustServer:
     """Aggregates the updates of each round in your own training loop, and remembers each sender between rounds.
 
@@ -210,15 +194,17 @@ class RobustServer:
     def __setstate__(self, state: Any) -> None:
         set_attributes(self, state)
         self._has_written_report = False  # the file may have grown since
-        self._runner = self._runner  # this converts an old pickle now
+        self._convert_old_pickle()
 
-    @property
-    def _runner(self) -> _Session:
-        """The session. An old pickle is converted here, because a subclass may load it without its base."""
+    def _convert_old_pickle(self) -> None:
         if "_runner" not in vars(self):
             raise AttributeError("RobustServer.__init__ has not been called")
         if not isinstance(vars(self)["_runner"], _Session):
-            self._runner = _convert_old_pickle(vars(self), self._session_host)
+            self._runner = RobustServer._unpickle_session(convert_server(vars(self), _Session, self._session_host))
+
+    @property
+    def _runner(self) -> _Session:
+        self._convert_old_pickle()  # a subclass may have loaded its pickle without `__setstate__` of this class
         session: _Session = vars(self)["_runner"]
         return session
 

@@ -111,8 +111,8 @@ OLD_PICKLE_NAMES = {
     "byzflow_flower.robust.old_pickles": {"_audits", "_checkpoint", "_evidence", "_exclude_after", "_file", "_model"}
     | {"_noise", "_reply_validator", "_round_aggregator", "_round_nodes", "_rounds", "_run", "_server_update"}
     | {"_trail", "_uses_flower_loop", "_wrapped"},
-    "byzflow.server": {"_given_f", "_policy", "_spec", "_auto_rule", "_round_pool"}
-    | {"_repeats", "_rounds", "_rule", "_server_loss"},
+    "byzflow.aggregation.old_pickles": {"_given_f", "_policy", "_spec", "_auto_rule", "_round_pool"}
+    | {"_repeats", "_rounds", "_rule", "_runner", "_server_loss"},
     "byzflow_lightning.old_pickles": {"_audits", "_record", "_auto", "_deferred", "_guard", "_replay_log", "_rule"}
     | {"_should_audit", "_trigger"},
 }
