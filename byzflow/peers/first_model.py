@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from logging import getLogger
 
 import torch
@@ -46,44 +46,24 @@ def choose_first_state(
 def _copy_whole_buffers(module: ModuleState, claims: list[State], median: State, f: int) -> None:
     """Replace the medians of permutations, masks and random matrices, which are none of these.
 
-    A buffer on which most peers agree wins, and similar ones keep their median. All others come from one peer, because
-    they may belong together. It is the one whose sorted values are nearest to the median ones, so a faulty peer can
-    choose only among usual values. The f peers that are farthest from the median itself cannot be chosen.
+    They all come from one peer, because they may belong together.
     """
     peers = [module.split_buffers(claim) for claim in claims]
+    medians = module.split_buffers(median)
     class_weights = module.find_class_weights()
-    distances = median.buffers.new_zeros(len(peers))
-    offsets = torch.zeros_like(distances)
     contested = {}
-    are_all_random = True
-    for name, result in module.split_buffers(median).items():
+    for name, result in medians.items():
         if is_statistic(name) or name.endswith("num_batches_tracked") or name in class_weights:
             continue
-        agreeing = sum(torch.equal(view_bits(peer[name]), view_bits(result)) for peer in peers)
-        if 2 * agreeing > len(peers):
-            continue
-        rows = torch.stack([peer[name].flatten() for peer in peers]).double()
-        rows.nan_to_num_(NON_FINITE_STAND_IN, NON_FINITE_STAND_IN, -NON_FINITE_STAND_IN)
-        centre = rows.median(0).values
-        ordered = rows.sort(1).values
-        usual = ordered.median(0).values
-        is_mask = len(usual) > 2 and bool(torch.isin(usual, usual[[0, -1]]).all())
-        is_measured = name in module.float_buffers and not is_mask  # a median of masks or indices is none
-        if len(usual) == 1 or (is_measured and _are_similar(rows, usual)):
-            continue
-        contested[name] = result
-        is_permutation = torch.equal(usual, torch.arange(len(usual)).to(usual))
-        are_all_random &= is_permutation or "parametrizations" in name.split(".")  # as of torch's `orthogonal`
-        scale = usual.abs().sum().clamp(min=1 / NON_FINITE_STAND_IN)
-        distances += (ordered - usual).abs().sum(1) / scale
-        offsets += (rows - centre).abs().sum(1) / scale
+        buffers = [peer[name] for peer in peers]
+        if not _suits_median(buffers, result, is_float=name in module.float_buffers):
+            contested[name] = buffers
     if not contested:
         return
-    distances[offsets > offsets.sort().values[-1 - f]] = torch.inf
-    # Each peer lists the claims in another order, so their bytes break a tie.
-    source = min(range(len(peers)), key=lambda peer: (float(distances[peer]), _list_bytes(claims[peer])))
-    for name, result in contested.items():
-        result.copy_(peers[source][name])
+    source = _choose_source(claims, contested.values(), f)
+    are_all_random = all(_is_random(name, buffers) for name, buffers in contested.items())
+    for name, buffers in contested.items():
+        medians[name].copy_(buffers[source])
     if not are_all_random:
         log.warning(
             f"the peers' first buffers differ ({format_names(contested)}), so all get those of one peer, which may be "
@@ -92,13 +72,46 @@ def _copy_whole_buffers(module: ModuleState, claims: list[State], median: State,
         )
 
 
-def _list_bytes(state: State) -> list[bytes]:
-    return [vector.numpy().tobytes() for vector in (state.buffers, state.integers)]
+def _stack_buffers(buffers: list[Tensor]) -> tuple[Tensor, Tensor]:
+    """Return the peers' values of one buffer as finite rows, and the usual values: the median of the sorted rows."""
+    rows = torch.stack([buffer.flatten() for buffer in buffers]).double()
+    rows.nan_to_num_(NON_FINITE_STAND_IN, NON_FINITE_STAND_IN, -NON_FINITE_STAND_IN)
+    return rows, rows.sort(1).values.median(0).values
 
 
-def _are_similar(rows: Tensor, usual: Tensor) -> bool:
-    """Return whether most rows lie near their median, as statistics of the data do. `usual` are typical values."""
+def _suits_median(buffers: list[Tensor], median: Tensor, is_float: bool) -> bool:
+    """Return whether a buffer is a scalar, is equal at most peers, or is similar at most, as statistics are."""
+    agreeing = sum(torch.equal(view_bits(buffer), view_bits(median)) for buffer in buffers)
+    if 2 * agreeing > len(buffers) or median.numel() == 1:
+        return True
+    rows, usual = _stack_buffers(buffers)
+    is_mask = len(usual) > 2 and bool(torch.isin(usual, usual[[0, -1]]).all())
+    if is_mask or not is_float:  # a median of masks or indices is none
+        return False
     distances = (rows - rows.median(0).values).abs().sum(1).sort().values
     distance = distances[len(rows) // 2]  # the upper median, which more than half do not exceed
     spread = (usual - usual.mean()).abs().sum()
     return bool(distance < MAX_RELATIVE_DISTANCE * spread)
+
+
+def _is_random(name: str, buffers: list[Tensor]) -> bool:
+    """Return whether a buffer is a permutation, or belongs to a parametrization such as torch's `orthogonal`."""
+    _, usual = _stack_buffers(buffers)
+    return torch.equal(usual, torch.arange(len(usual)).to(usual)) or "parametrizations" in name.split(".")
+
+
+def _choose_source(claims: list[State], contested: Iterable[list[Tensor]], f: int) -> int:
+    """Return the peer whose sorted values are nearest to the usual ones, so a faulty one cannot choose others."""
+    distances = claims[0].buffers.new_zeros(len(claims))
+    offsets = torch.zeros_like(distances)
+    for rows, usual in map(_stack_buffers, contested):
+        scale = usual.abs().sum().clamp(min=1 / NON_FINITE_STAND_IN)
+        distances += (rows.sort(1).values - usual).abs().sum(1) / scale
+        offsets += (rows - rows.median(0).values).abs().sum(1) / scale
+    distances[offsets > offsets.sort().values[-1 - f]] = torch.inf  # the f peers that are farthest from the median
+    # Each peer lists the claims in another order, so their bytes break a tie.
+    return min(range(len(claims)), key=lambda peer: (float(distances[peer]), _list_bytes(claims[peer])))
+
+
+def _list_bytes(state: State) -> list[bytes]:
+    return [vector.numpy().tobytes() for vector in (state.buffers, state.integers)]
