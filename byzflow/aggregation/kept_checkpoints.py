@@ -18,13 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.aggregation.history_file import EARLIER, get_history_path
-from byzflow.aggregation.state import (
-    as_checkpoint_error,
-    link_or_copy,
-    load_state,
-    read_state_file,
-    save_state,
-)
+from byzflow.aggregation.state import as_checkpoint_error, link_or_copy, load_state, read_state_file, save_state
 from byzflow.common.output_files import replace_file
 from byzflow.common.system import sync_folder
 from byzflow.errors import CheckpointError, NotWritten

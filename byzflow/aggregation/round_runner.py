@@ -20,12 +20,7 @@ from byzflow.aggregation.exclusion import (
 from byzflow.aggregation.monitor import Monitor, Observation, Standings, count_identical
 from byzflow.aggregation.participation import Neutral, aggregate_round, count_largest_minority
 from byzflow.aggregation.sender_history import declares_history
-from byzflow.aggregation.server_loss import (
-    MAX_VALIDATED,
-    SERVER_LOSS,
-    Loss,
-    LossCheck,
-)
+from byzflow.aggregation.server_loss import MAX_VALIDATED, SERVER_LOSS, Loss, LossCheck
 from byzflow.aggregation.state import ByNode, State, copy_tables, state_to_extras, update_state, update_table
 from byzflow.engine.declared_state import Exclusion, get_sender_state
 from byzflow.engine.extras import get_declared_extras

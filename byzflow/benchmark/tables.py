@@ -11,17 +11,7 @@ import numpy as np
 
 from byzflow.aggregation.participation import DEFAULT
 from byzflow.benchmark.results import Results, compute_price, compute_worst_case
-from byzflow.benchmark.tasks import (
-    FEDAVG,
-    FIXED_ATTACKS,
-    FOR_CHOICE,
-    LONG_PEACE,
-    ORACLE,
-    PEACE,
-    TASKS,
-    UNUSED,
-    Task,
-)
+from byzflow.benchmark.tasks import FEDAVG, FIXED_ATTACKS, FOR_CHOICE, LONG_PEACE, ORACLE, PEACE, TASKS, UNUSED, Task
 
 PARTS = {
     "all": [*TASKS],

@@ -11,12 +11,7 @@ from typing import Any
 
 from byzflow.common.last_evaluations import format_last_evaluations
 from byzflow.common.metric_names import compute_sort_key, drop_recalls, format_recalls
-from byzflow.federation.result_text import (
-    compute_mean_weights,
-    format_kept_round,
-    format_site_table,
-    get_site_results,
-)
+from byzflow.federation.result_text import compute_mean_weights, format_kept_round, format_site_table, get_site_results
 from byzflow.federation.round_report import History, RoundReport
 from byzflow.learning.coefficients import Coefficients, format_coefficients
 from byzflow.peers.network.messages import NodeId

@@ -14,13 +14,7 @@ from typing import Any
 
 from byzflow.common.json_text import json_text
 from byzflow.common.last_evaluations import compute_trailing_means
-from byzflow.common.metric_names import (
-    RECALL,
-    SITE,
-    get_base_name,
-    is_higher_better,
-    is_unit_interval_metric,
-)
+from byzflow.common.metric_names import RECALL, SITE, get_base_name, is_higher_better, is_unit_interval_metric
 from byzflow.errors import SpecError
 from byzflow.experiments.latex_text import (
     LATEX_ESCAPES,  # noqa: F401 (version 0.2 had it here)

@@ -115,11 +115,7 @@ def _find_lightning_base(module: nn.Module) -> type | None:
 def _list_lightning_members(base: type) -> frozenset[str]:
     """Return the names that LightningModule adds to nn.Module, and those that reach any attribute."""
     added = frozenset({*dir(base), TRAINER_ATTRIBUTE} - set(dir(nn.Module)))
-    return added | {
-        "__dict__",
-        "__getattr__",
-        "__getattribute__",
-    }
+    return added | {"__dict__", "__getattr__", "__getattribute__"}
 
 
 def _is_user_member(cls: type, base: type, name: str) -> bool:

@@ -10,9 +10,7 @@ from typing import Any
 from byzflow.actors.mailbox import Message
 from byzflow.federation.processes.async_context import AsyncContext
 from byzflow.federation.processes.deployment import Deployment
-from byzflow.federation.processes.node_process import (
-    DEFAULT_DEADLINE_S,
-)
+from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S
 from byzflow.federation.processes.peer_process import BasePeer
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.rounds.aggregation import NodeAggregator

@@ -12,11 +12,7 @@ from typing import Any
 from byzflow.actors.mailbox import Message
 from byzflow.actors.ref import spawn
 from byzflow.federation.processes.deployment import Deployment
-from byzflow.federation.processes.node_process import (
-    DEFAULT_DEADLINE_S,
-    Follower,
-    Outcome,
-)
+from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S, Follower, Outcome
 from byzflow.federation.processes.peer_checkpoint import PeerCheckpoint
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.rounds.node_context import has_method

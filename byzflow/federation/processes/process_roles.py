@@ -26,12 +26,7 @@ from byzflow.federation.processes.buffers import BUFFERS, Claims, SharedBuffers,
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.description_agreement import PeerAgreement, ServerAgreement, WorkerAgreement
 from byzflow.federation.processes.going_back import GoingBack
-from byzflow.federation.processes.node_process import (
-    DEFAULT_DEADLINE_S,
-    NodeProcess,
-    Outcome,
-    select_finite_metrics,
-)
+from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S, NodeProcess, Outcome, select_finite_metrics
 from byzflow.federation.processes.peer_process import Peer
 from byzflow.federation.processes.server_model import ServerModel
 from byzflow.federation.processes.site_waits import WaitBudget

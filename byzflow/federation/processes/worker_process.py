@@ -12,11 +12,7 @@ from byzflow.errors import CutShort
 from byzflow.federation.nodes import LearnerNode
 from byzflow.federation.processes.buffers import BUFFERS, SharedBuffers
 from byzflow.federation.processes.deployment import Deployment
-from byzflow.federation.processes.node_process import (
-    Follower,
-    Outcome,
-    format_dial_hints,
-)
+from byzflow.federation.processes.node_process import Follower, Outcome, format_dial_hints
 from byzflow.federation.processes.site_waits import compute_test_pause
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.federation.rounds.schedule import RoundBarrier

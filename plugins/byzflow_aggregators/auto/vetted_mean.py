@@ -21,13 +21,7 @@ from byzflow_aggregators.auto.exclusion import Mask, find_reference
 from byzflow_aggregators.auto.groups import iterate_groups
 from byzflow_aggregators.auto.harm_scores import MAX_HARM, MAX_SHARE, STRONG_SCORE, Decision, LossSizes, add_to_average
 from byzflow_aggregators.auto.sampled_rounds import KEPT_STATE, Population, drop_most_harmful
-from byzflow_aggregators.auto.screened_mean import (
-    ScreenedMean,
-    Screening,
-    damp_drivers,
-    limit_outliers,
-    track_drift,
-)
+from byzflow_aggregators.auto.screened_mean import ScreenedMean, Screening, damp_drivers, limit_outliers, track_drift
 from byzflow_aggregators.auto.states import VettedState
 from byzflow_aggregators.auto.stretch import (
     MAX_STRETCH,

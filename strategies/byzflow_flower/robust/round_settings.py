@@ -7,11 +7,7 @@ from dataclasses import dataclass
 
 from flwr.serverapp.strategy import FedAvg
 
-from byzflow.aggregation.participation import (
-    MIN_ASKED,
-    count_required_participants,
-    find_min_sample_size,
-)
+from byzflow.aggregation.participation import MIN_ASKED, count_required_participants, find_min_sample_size
 from byzflow.aggregation.tolerance import DEFAULT_FRACTION, Tolerance, lacks_f
 from byzflow.errors import SpecError, TooFewClients
 from byzflow.registry.auto import can_omit_f, is_auto_alone

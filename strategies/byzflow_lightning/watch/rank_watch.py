@@ -32,11 +32,7 @@ from byzflow_lightning.reducer.faults.fault_log import (
     log_verdict,
     record_ending,
 )
-from byzflow_lightning.reducer.faults.rank_statistics import (
-    choose_sketch_stride,
-    choose_sketch_width,
-    fold_sketch,
-)
+from byzflow_lightning.reducer.faults.rank_statistics import choose_sketch_stride, choose_sketch_width, fold_sketch
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device, get_device_mesh
 from byzflow_lightning.reducer.gathers import all_gather_rows
 from byzflow_lightning.reducer.host.copies import HostCopy
