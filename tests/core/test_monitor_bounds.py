@@ -92,7 +92,13 @@ def test_updates_are_balanced_if_their_sum_is_under_three_quarters_of_one(third,
 
 @pytest.mark.parametrize(
     ("usual", "support", "magnitude", "is_named"),
-    [(3000, 149, 4, True), (2999, 149, 4, False), (3000, 150, 4, False), (3000, 149, 3, False)],
+    [
+        (3000, 149, 4, True),
+        (2999, 149, 4, False),
+        (3000, 150, 4, False),
+        (3000, 149, 3, False),
+        (3000, 149, 1e100, False),
+    ],
 )
 def test_an_update_is_concentrated_on_a_twentieth_with_three_times_the_magnitude(usual, support, magnitude, is_named):
     rows = torch.zeros(3, 3000, dtype=torch.float64)
@@ -133,6 +139,7 @@ def test_a_loss_is_small_up_to_three_fifths_of_the_first(loss, is_small):
         ([1] * 5 + [2], False),
         ([1] * 5 + [2.1], True),
         ([1] * 4 + [2.1], False),
+        ([4] * 5 + [8.1], True),
         ([1] * 5 + [2.1, 1.42], True),
         ([1] * 5 + [2.1, 1.41], False),
         ([1, 2, 1, 2, 1, 4], False),

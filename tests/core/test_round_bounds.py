@@ -332,14 +332,15 @@ def test_a_loss_jitters_beyond_a_thousandth_or_a_fiftieth_of_the_step(reversed_l
     assert bool(check._jitter_warning) == is_warned
 
 
-def test_a_slow_validation_is_reported_after_each_ten_seconds(monkeypatch, caplog):
+@pytest.mark.parametrize(("spec", "can_limit"), [("loss_selection", False), ("vetted_mean", True)])
+def test_a_slow_validation_is_reported_after_each_ten_seconds(spec, can_limit, monkeypatch, caplog):
     caplog.set_level(INFO, "byzflow")
     clock = iter([100, 110, 111, 121, 122])
     monkeypatch.setattr(loss_calls, "time", SimpleNamespace(perf_counter=clock.__next__))
-    runner = byzflow.RobustServer("loss_selection", 1, server_loss=float)._runner
+    runner = byzflow.RobustServer(spec, 1, server_loss=float)._runner
     loss_calls.LossCalls(runner).compute_losses(range(4))
     assert re.findall(r"after (\d) calls of server_loss and (\d+)", caplog.text) == [("2", "11"), ("4", "22")]
-    assert (caplog.text.count("To shorten it"), caplog.text.count("max_validated")) == (1, 0)
+    assert (caplog.text.count("To shorten it"), caplog.text.count("max_validated")) == (1, can_limit)
 
 
 @pytest.mark.parametrize(("sizes", "mean"), [([3, 3], 1), ([3, 4], (12 + 7 * 4) / 19), ([2, 2, 2, 2], 1)])
@@ -388,3 +389,19 @@ def test_kappa_is_the_error_over_the_variance_of_the_worst_honest_set():
     rows = torch.tensor([[1.0], [3], [11]])
     sets = torch.tensor([[0, 1], [0, 2], [1, 2]])
     assert kappa_search._find_worst_ratio(byzflow.parse("mean"), rows, sets) == (pytest.approx(9), 0)
+
+
+def test_a_single_site_is_trusted_and_has_no_others():
+    assert assess_protection({"a": 1}, 1, None) == ("site a has 100 % of the weight: you trust it", True)
+
+
+@pytest.mark.parametrize(
+    ("usual", "damaged", "is_clear"), [(10, 11, False), (10, 11.1, True), (0, 0.1, False), (0, nan, True)]
+)
+def test_a_damaged_model_clearly_raises_the_loss_by_over_a_tenth(usual, damaged, is_clear):
+    assert LossCheck()._record_rise(usual, damaged) == is_clear
+
+
+def test_the_search_for_kappa_keeps_the_first_of_equal_results():
+    first, both = (kappa_search.kappa_search("mean", 3, 0, evaluations=0, restarts=count) for count in (1, 2))
+    assert torch.equal(first.rows, both.rows)

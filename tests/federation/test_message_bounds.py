@@ -376,3 +376,15 @@ def test_an_encoder_carries_its_error_over_unless_the_steps_have_become_smaller(
 def test_a_change_takes_more_bits_or_the_whole_model_until_its_error_is_half_a_step(step, codes):
     _, change = compression.Encoder(OWN, bits=4).encode(OWN._replace(parameters=torch.arange(129.0).sin()), step)
     assert (change and len(change.codes)) == codes
+
+
+def test_the_traffic_of_a_closed_connection_still_counts():
+    async def run():
+        network = make_network()
+        link, serving = await connect_peer(network, 0)
+        traffic = network.total_bytes
+        link.refuse("a reason")
+        await asyncio.wait([serving])
+        assert network.total_bytes == traffic == (link.bytes_in, link.bytes_out)
+
+    run_in_virtual_time(run())

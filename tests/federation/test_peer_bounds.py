@@ -1,6 +1,7 @@
 """What f peers cannot make a `GossipPeer` do, and f + 1 can. The other peers are scripted, on a virtual clock."""
 
 import asyncio
+import hashlib
 from functools import partial
 from types import SimpleNamespace
 
@@ -342,7 +343,7 @@ def test_a_compressing_peer_sends_its_whole_model_only_to_one_that_lacks_it(has_
         peer = make_peer(count=2, f=0, kind=partial(CompressingPeer, bits=8))
         connection = peer.network.lines[1] = _Connection(SimpleNamespace(open=True))
         peer._on_connect(1)
-        digest = peer._first_digest if has_equal_model else "0" * 64
+        digest = hashlib.sha256(make_state(0 if has_equal_model else 1).parameters.numpy()).hexdigest()
         assert peer._check_state(None, digest) is None
         await peer._receive_offer(Message(FIRST, digest, 1, 0))
         assert bool(peer._offers[1]) == has_equal_model

@@ -3,16 +3,17 @@
 from contextlib import nullcontext
 from math import inf
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord
 from flwr.serverapp.strategy import FedAvg
 
-from byzflow.errors import ArgumentError, CheckpointError, FederationError, SpecError, TooFewClients
+from byzflow.errors import ArgumentError, ByzflowError, CheckpointError, FederationError, SpecError, TooFewClients
 from byzflow.registry.spec import parse
-from byzflow_flower import ClientLoss, Robust
-from byzflow_flower.robust import waiting
+from byzflow_flower import ClientLoss, Robust, internals
+from byzflow_flower.robust import privacy, waiting
 from byzflow_flower.robust.grace import Grace
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.privacy import ServerNoise
@@ -20,8 +21,8 @@ from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.run_config import read_options
 from byzflow_flower.robust.sizes import NodeSizes, ReportedSizes, mention_unequal_sizes
 from byzflow_flower.robust.stored_metrics import MAX_HELD_ROUNDS, StoredMetrics
-from tests.flower.federation import make_grid, make_initial_model, run_strategy, to_record
-from tests.flower.private_strategies import wrap_with_dp_clipping
+from tests.flower.federation import make_client_with_metrics, make_grid, make_initial_model, run_strategy, to_record
+from tests.flower.private_strategies import PRIVATE_AGGREGATOR, wrap_with_dp_clipping
 
 MEDIAN = {"aggregator": "median", "f": 1}
 
@@ -269,3 +270,45 @@ def test_a_sample_counts_as_if_no_member_had_left(asked, listed, members, most, 
     nodes.connected, nodes.num_members, nodes.max_sampled = frozenset(range(listed)), members, most
     assert (nodes.count_expected(()), nodes.count_without_dropouts(())) == (expected, largest)
     assert nodes.count_without_dropouts([0]) == largest - 1
+
+
+def test_a_flower_without_a_needed_name_is_refused_at_once(monkeypatch):
+    monkeypatch.setattr(internals, "check_private_names", Mock(side_effect=ByzflowError("upgrade byzflow")))
+    with pytest.raises(ByzflowError, match="upgrade byzflow"):
+        make_robust()
+
+
+def test_enough_clients_must_also_fit_the_other_parameters_of_the_rule():
+    RoundSettings("multi_krum(m=5)", 1).check_enough_clients(6, 6, rounds=1)
+    with pytest.raises(SpecError, match="averages 5 updates"):
+        RoundSettings("multi_krum(m=5)", 1).check_enough_clients(5, 5, rounds=1)
+
+
+def test_the_noise_is_the_multiplier_times_the_clipping_norm_over_the_sampled_clients(monkeypatch):
+    monkeypatch.setattr(privacy, "draw_system_normals", np.ones)
+    noise = ServerNoise(SimpleNamespace(noise_multiplier=3, clipping_norm=2, num_sampled_clients=8))
+    assert noise._add_noise(to_record({"a": np.ones(1)}))["a"].numpy() == 1.75
+
+
+def test_a_private_run_says_what_its_noise_does_not_cover(caplog):
+    wrapper = wrap_with_dp_clipping("ServerSideFixed", FedAvg())
+    wrapper.accountant = object()
+    assert privacy.find_server_noise(wrapper, parse(PRIVATE_AGGREGATOR), ()).wrapper is wrapper
+    assert "covers the model alone" in caplog.text
+    assert "by up to 1 / 20" in caplog.text
+
+
+class PassingStep(FedAvg):
+    def aggregate_train(self, server_round, replies):
+        if self.reads_replies:
+            self.loss = replies[0].content["metrics"]["loss"]
+        return super().aggregate_train(server_round, replies)
+
+
+@pytest.mark.parametrize("reads_replies", [False, True])
+def test_the_plain_mean_warns_an_own_step_only_if_that_reads_the_replies(reads_replies, caplog):
+    inner = PassingStep(fraction_evaluate=0.0)
+    inner.reads_replies = reads_replies
+    client = make_client_with_metrics({"num-examples": 1, "loss": 1.0})
+    run_strategy(Robust(inner, "mean"), make_grid(3, dict.fromkeys(range(3), client)), rounds=1)
+    assert ("with the plain mean" in caplog.text) == reads_replies

@@ -7,11 +7,13 @@ import numpy as np
 import pytest
 
 from byzflow.aggregation.bias_test import BIAS
+from byzflow.aggregation.coordinate_sample import choose_sample
 from byzflow.aggregation.exclusion import list_exclusions
 from byzflow.aggregation.sender_history import COLUMNS, FAULTY_STEPS, HISTORY, update_exclusions
 from byzflow.aggregation.state import index_state_by_node
 from byzflow.errors import ExtraError
 from byzflow.operators import Mixing
+from byzflow_aggregators.auto import gross_faults, monitored_mean
 from byzflow_aggregators.auto.adaptive_mean import AdaptiveMean
 from byzflow_aggregators.auto.drift import compute_drift_factors
 from byzflow_aggregators.auto.groups import iterate_groups
@@ -249,3 +251,29 @@ def test_an_excluded_sender_gives_its_place_only_to_clearly_more_evidence(eviden
     remaining = np.array([9, 0, 0.0])
     update_exclusions(remaining, np.zeros(3), np.arange(3) == 1, np.array([10, evidence, 0]), f=1)
     assert np.flatnonzero(remaining).tolist() == excluded
+
+
+@pytest.mark.parametrize(("extras", "seed"), [({}, 0), ({"sample_seed": 7}, 7)])
+def test_gross_faults_are_sought_in_a_seeded_sample(extras, seed, monkeypatch):
+    seeds = []
+
+    def record_seed(sizes, generator):
+        seeds.append(generator.bit_generator.seed_seq.entropy)
+        return choose_sample(sizes, generator)
+
+    monkeypatch.setattr(gross_faults, "choose_sample", record_seed)
+    AdaptiveMean(f=2)(USUAL, **extras)
+    assert seeds == [seed]
+
+
+def test_a_state_with_the_arrays_of_a_drift_but_not_its_values_damps_nothing():
+    rule = ScreenedMean(2, damp_drift=True)
+    assert np.allclose(rule(USUAL, drift_arrays=rule.explain(USUAL).state["drift_arrays"]), USUAL.mean(0))
+
+
+@pytest.mark.parametrize(("norm", "is_opposed"), [(1, False), (1.01, True)])
+def test_an_update_with_a_thousandth_of_the_median_norm_has_no_direction(norm, is_opposed):
+    norms = np.array([norm, 1000, 1000])
+    values = norms * [-1, 1, 1]
+    scores = monitored_mean._score_updates(np.outer(values, values), norms, np.ones(3, bool), f=1)
+    assert (scores[1, 0] > 0) == is_opposed

@@ -32,7 +32,7 @@ def make_test(n):
         (3, 1, [0, 0, 0], np.eye(3), False),
         (3, 1, None, None, False),
         (3, 1, None, np.zeros((3, 0)), False),
-        (3, 1, None, 1000 + np.array([[-0.9], [0], [0.9]]), False),
+        (3, 1, [0, 1, 0], 1000 + np.array([[-1.0], [0], [1]]), False),
         (3, 1, None, 1000 + np.array([[-1.1], [0], [1.1]]), True),
     ],
 )

@@ -7,9 +7,13 @@ import pytest
 import torch
 
 from byzflow.errors import ExtraError
+from byzflow.passes import ArrayPasses
+from byzflow.rows import Rows
 from byzflow_aggregators.auto import vetted_mean
+from byzflow_aggregators.auto.array_limits import list_array_keys
 from byzflow_aggregators.auto.harm_scores import LossSizes
-from byzflow_aggregators.auto.screened_mean import ScreenedMean
+from byzflow_aggregators.auto.screened_mean import ScreenedMean, Shares
+from byzflow_aggregators.auto.stretch import clip_by_stored_limits
 from byzflow_aggregators.auto.validation import Effects
 from byzflow_aggregators.auto.vetted_mean import VettedMean
 
@@ -144,3 +148,24 @@ def test_harm_is_material_above_a_strong_score_and_a_rise_beyond_chance(score, r
 @pytest.mark.parametrize(("rise", "loss", "unit"), [(0.5, 2, 0.5), (0, 2, 2e-6), (0, 0, 1e-100), (0, 1e200, 1e94)])
 def test_harm_is_measured_in_median_rises_but_not_in_rounding_errors(rise, loss, unit):
     assert Effects(np.arange(3), loss, np.array([0, -rise, 1e99]), 0, 1).unit == pytest.approx(unit, abs=0)
+
+
+@pytest.mark.parametrize(("gain", "is_spared"), [(0.04, False), (0.041, True)])
+def test_a_sender_whose_gain_exceeds_chance_is_not_damped(gain, is_spared, monkeypatch):
+    spared = []
+    monkeypatch.setattr(vetted_mean, "damp_drivers", lambda *arguments: spared.append(arguments[-1]) or 1)
+    names = ("harm_score", "recent_rise", "has_opposed_harm", "decision")
+    state = SimpleNamespace(**{name: np.zeros(4) for name in names}, recent_gain=np.full(4, gain), recent_spread=1)
+    state.initial_validation_loss = state.latest_validation_loss = 1
+    state.sender_evidence = np.zeros((4, 6))
+    screening = SimpleNamespace(is_excluded=np.zeros(4, bool), agreements=np.ones(4), sample=np.eye(4))
+    validation = SimpleNamespace(shares=None, arrays=None, choose_better=lambda usual, *others: usual)
+    VettedMean(1)._choose_factors(validation, screening, np.arange(4), np.ones(4), np.ones(4), 0, state)
+    assert spared[0].tolist() == [is_spared] * 4
+
+
+def test_a_stored_limit_never_lengthens_an_update_beyond_its_work():
+    arrays = ArrayPasses(Rows.of(ROWS[:2]))
+    shares = Shares(np.ones(2), 1, 0, work=np.array([1.0, 4]))
+    limits = np.array([[*list_array_keys(arrays)[0], 99, 99, 99]])
+    assert clip_by_stored_limits(arrays, shares, limits).scales.tolist() == [[1, 0.25]]

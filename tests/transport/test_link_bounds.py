@@ -379,6 +379,7 @@ def test_only_a_connection_that_ends_within_a_frame_is_a_fault_and_returns_its_b
         feed_bytes(link, encode_bytes(Frame("a", 1, np.zeros(8)), 0)[:sent])
         link.eof_received()
         link.connection_lost(None)
+        assert link._watch.cancelled()
         assert (link.open, link.slow, link.refused.total(), link._budget.used) == (False, is_fault, is_fault, 0)
 
     run_in_virtual_time(run())
@@ -431,3 +432,18 @@ def test_a_valid_handshake_sets_the_limits_and_notes_the_skew_of_the_clock(clock
         return link.said, link.skew, link.limits
 
     assert run_in_virtual_time(run()) == ("n" * 64, skew, Limits(dims=1))
+
+
+def test_a_frame_is_late_by_the_time_since_its_first_byte_also_between_two_of_its_parts(monkeypatch):
+    monkeypatch.setattr(socket_link, "SILENCE_TIMEOUT_S", 13)
+
+    async def run():
+        link, _ = make_link()
+        data = encode_bytes(Frame("a", 1), 0)
+        feed_bytes(link, data[:1])
+        await asyncio.sleep(9)
+        feed_bytes(link, data[1:16])  # the rest of the prefix
+        await asyncio.sleep(7)
+        return dict(link.refused)
+
+    assert run_in_virtual_time(run()) == {"too slow": 1}

@@ -11,7 +11,7 @@ from byzflow.errors import ActorError, WireError
 from byzflow.transport import wire
 from byzflow.transport.address import parse_address
 from byzflow.transport.link import Frame
-from byzflow.transport.objects import MIN_OUT_OF_BAND_BYTES, pickle_frame
+from byzflow.transport.objects import MIN_OUT_OF_BAND_BYTES, pickle_frame, pickle_whole
 from byzflow.transport.wire import PREFIX, Limits
 
 WIDE = Limits()
@@ -111,3 +111,7 @@ def test_an_address_is_only_a_scheme_a_host_and_a_port(url):
 def test_only_large_buffers_travel_beside_the_pickle(size, count):
     _, buffers = pickle_frame(Frame("kind", 1, pickle.PickleBuffer(bytes(size))))
     assert len(buffers) == count
+
+
+def test_a_whole_value_is_pickled_with_its_tensors():
+    assert pickle.loads(pickle_whole({"a": torch.ones(1)}))["a"].tolist() == [1]
