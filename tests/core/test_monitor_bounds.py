@@ -97,7 +97,6 @@ def test_updates_are_balanced_if_their_sum_is_under_three_quarters_of_one(third,
         (2999, 149, 4, False),
         (3000, 150, 4, False),
         (3000, 149, 3, False),
-        (3000, 149, 1e100, False),
     ],
 )
 def test_an_update_is_concentrated_on_a_twentieth_with_three_times_the_magnitude(usual, support, magnitude, is_named):
@@ -452,3 +451,9 @@ def test_an_old_sender_with_any_evidence_keeps_it_in_short(key, monkeypatch):
 )
 def test_losses_are_shifted_from_zero_once_one_of_a_finite_majority_is_negative(losses, spread, shifted, new_spread):
     assert suspects._shift_losses(losses, spread) == (pytest.approx(shifted), pytest.approx(new_spread))
+
+
+def test_updates_too_small_to_measure_make_no_other_one_concentrated():
+    rows = torch.full((3, 3000), 1e-90, dtype=torch.float64)
+    rows[2] = 1
+    assert describe_concentration(parse("krum", f=0), "abc", lambda: Rows.of(rows)) == ""

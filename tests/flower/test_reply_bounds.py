@@ -12,7 +12,7 @@ from byzflow.errors import FederationError, RowsError
 from byzflow.registry.spec import parse
 from byzflow_flower import ClientLoss, Robust
 from byzflow_flower.arrays.sent_model import SentModel
-from byzflow_flower.robust import handover, parts
+from byzflow_flower.robust import handover, parts, stragglers
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.differences import ReplyReader
 from byzflow_flower.robust.handover import Handover, StepFailed
@@ -292,3 +292,21 @@ def test_an_error_of_the_strategy_on_an_unknown_label_skips_the_step():
     labelled = Handover(replies, "examples", 2, "agreed", None, ClaimGuard("capped"))
     with pytest.raises(StepFailed, match="unknown 'site'"):
         labelled.call_strategy(SimpleNamespace(aggregate_train=lambda *arguments: {}["a"]), "train", 1, False)
+
+
+@pytest.mark.parametrize(("seconds", "timeouts"), [(98.9, 0), (99, 1)])
+def test_a_missing_reply_is_a_timeout_only_if_the_step_has_waited_for_it(seconds, timeouts, monkeypatch):
+    monkeypatch.setattr(stragglers, "time", SimpleNamespace(monotonic=lambda: seconds))
+    watcher = stragglers.Stragglers()
+    watcher.timeout = 100
+    messages = [SimpleNamespace(metadata=SimpleNamespace(dst_node_id=node, message_id=str(node))) for node in range(3)]
+    watcher.finish_step(stragglers.Step("train", messages, 0, arrivals={0: 1, 1: 1}, has_grace=True), [])
+    assert (watcher._timeouts["train"].counts[2], list(watcher.requests)) == (timeouts, ["2"] * timeouts)
+
+
+@pytest.mark.parametrize(("members", "is_awaited"), [(4, True), (5, False)])
+def test_a_step_stops_waiting_only_for_a_minority_of_hung_nodes(members, is_awaited):
+    watcher = stragglers.Stragglers(hung_timeouts=1)
+    watcher._grid = SimpleNamespace()
+    watcher._timeouts["train"].add_step([0, 1], asked=9)
+    assert watcher._probe_hung_nodes("train", [], range(members)) == (set() if is_awaited else {0, 1})
