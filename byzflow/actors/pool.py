@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from inspect import iscoroutinefunction
 from typing import Any, Self
 
 from byzflow.actors.backend import Backend
@@ -156,7 +157,8 @@ class _WorkerQueue:
             self._idle.remove(worker)
             return worker
         if self._has_worker_for(affinity):
-            granted: Worker | None = await self._waiting.wait(subtask.fn, affinity, self.release)
+            may_pass = not iscoroutinefunction(subtask.fn)  # a coroutine is made to wait
+            granted: Worker | None = await self._waiting.wait(affinity, self.release, may_pass)
             if granted is not None and not self.closed:
                 return granted
             self.release(granted)
@@ -170,11 +172,12 @@ class _WorkerQueue:
         """Give the worker to the next call that may use it, or mark it as idle. Calls without a worker get None."""
         if worker is None:
             return
-        if worker.backend is not None and self._waiting.grant(worker, worker.offers):
+        self._waiting.passed.discard(worker)
+        if worker.backend is not None and self._waiting.grant(worker, worker.offers, self._can_spare):
             return
         self._idle.append(worker)
         if worker.backend is None:
-            for future, (_, affinity) in self._waiting.calls.items():
+            for future, (*_, affinity) in self._waiting.calls.items():
                 if not future.done() and not self._has_worker_for(affinity):
                     future.set_result(None)
 
@@ -183,6 +186,10 @@ class _WorkerQueue:
         unreachable = [worker for worker in self._idle if worker.start_error]
         self._idle = [worker for worker in self._idle if not worker.start_error]
         return unreachable
+
+    def _can_spare(self, affinity: str | None) -> bool:
+        fitting = {worker for worker in self._workers if worker.backend is not None and worker.offers(affinity)}
+        return len(fitting & self._waiting.passed) < len(fitting) // 2
 
     def _has_worker_for(self, affinity: str | None) -> bool:
         """Return whether a worker with this affinity exists, or is being replaced."""

@@ -82,7 +82,7 @@ async def call_without_blocking(fn: Callable[..., Any], *args: Any, **kwargs: An
     """Return fn(...): awaited if it is a coroutine, else run in a thread. A cancelled caller waits for the thread."""
     if inspect.iscoroutinefunction(fn):
         return await await_with_plain_errors(fn(*args, **kwargs))
-    thread_call = await start_in_thread(fn, partial(call_with_plain_errors, fn, *args, **kwargs))
+    thread_call = await start_in_thread(partial(call_with_plain_errors, fn, *args, **kwargs))
     try:
         result = await await_shielded(thread_call)
     except asyncio.CancelledError:

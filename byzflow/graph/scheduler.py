@@ -13,7 +13,7 @@ from byzflow.actors.calls import task_group
 from byzflow.actors.mailbox import Mailbox
 from byzflow.actors.mailbox import Message as Message  # exported by this package
 from byzflow.actors.subtask import Pool
-from byzflow.actors.waiting import STEP_PRIORITY, Priority
+from byzflow.actors.waiting import STEP_RANKS, Rank
 from byzflow.common.deprecation import keep_old_names
 from byzflow.errors import GraphError
 from byzflow.graph.nodes import ComputationGraph, GraphInput, GraphNode, MessageSource
@@ -26,8 +26,8 @@ class NodeScheduler:
     """Runs a graph, over a pool if there is one. Independent nodes run at the same time.
 
     Several runs may overlap, because the scheduler keeps no state of a run. A result that is no output is freed when
-    the last node that needs it has finished. If nodes wait for a worker or a thread, those that continue a branch go
-    first, so that few results exist at once.
+    the last node that needs it has finished. If many nodes wait, those that continue a branch go first on up to half of
+    the workers or threads, so that few results exist at once.
 
         results = await NodeScheduler(graph, pool=pool).run({"gradients": rows})
     """
@@ -59,10 +59,10 @@ class NodeScheduler:
         consumers = Counter(name for node in self.graph.nodes.values() for name in node.dependencies())
         consumers.update(self.graph.outputs)  # the caller
         sorter = self.graph.sorter()
-        priorities = _compute_priorities(self.graph)
+        ranks = _compute_ranks(self.graph)
 
         async def run_node(node: GraphNode) -> None:
-            STEP_PRIORITY.set(priorities[node.name])
+            STEP_RANKS.set(ranks[node.name])
             try:
                 resolved = {key: await self._resolve_input(src, values, results) for key, src in node.inputs.items()}
                 context = OpContext(node.name, self.metadata)
@@ -104,13 +104,13 @@ class NodeScheduler:
         return payload[value.field]
 
 
-def _compute_priorities(graph: ComputationGraph) -> dict[str, Priority]:
-    """Put earlier runs first, then deeper nodes, which consume results. Keep the inputs of one node together."""
+def _compute_ranks(graph: ComputationGraph) -> dict[str, tuple[Rank, Rank]]:
+    """Return each node's place and priority. That favours deep nodes, and keeps the inputs of one node together."""
     depths: dict[str, int] = {}
     for name, node in graph.nodes.items():
         depths[name] = 1 + max((depths[source] for source in node.dependencies()), default=0)
     run_number = next(_run_numbers)
-    priorities: dict[str, Priority] = {}
+    priorities: dict[str, Rank] = {}
     outputs = set(graph.outputs)
     pending = [name for name in reversed(depths) if name in outputs]
     while pending:
@@ -118,7 +118,7 @@ def _compute_priorities(graph: ComputationGraph) -> dict[str, Priority]:
         if name not in priorities:
             priorities[name] = run_number, -depths[name], len(priorities)
             pending += reversed(graph.nodes[name].dependencies())
-    return priorities
+    return {name: ((run_number, place), priorities[name]) for place, name in enumerate(graph.nodes)}
 
 
 def _check_pool_use(graph: ComputationGraph) -> None:

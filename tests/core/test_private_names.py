@@ -34,6 +34,7 @@ STDLIB_PRIVATE_NAMES = {
 }
 OWN_PRIVATE_NAMES = {
     "byzflow.actors.conformance": {"_inside"},  # a method of its own test object
+    "byzflow.actors.waiting": {"_default_executor", "_max_workers"},  # of asyncio; without them, no step passes
     "byzflow.aggregation.absent_senders": {"_lasting_state"},  # these three read declarations of Operator
     "byzflow.aggregation.exclusion": {"_damping_state", "_harm_state", "_lasting_state", "_report_server_loss"},
     "byzflow.aggregation.server_loss": {"_allows_loss_test"},

@@ -17,10 +17,10 @@ class Checkpoint:
     pass
 
 
-def run_graph(graph, threads=2):
+def run_graph(graph, threads=2, workers=2):
     async def main():
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(threads))
-        async with ActorPool(ActorPoolConfig("thread:", 2)) as pool:
+        async with ActorPool(ActorPoolConfig("thread:", workers)) as pool:
             return await asyncio.wait_for(NodeScheduler(graph, pool=pool).run(), 300)
 
     return asyncio.run(main())
@@ -30,6 +30,7 @@ def run_graph(graph, threads=2):
 @pytest.mark.parametrize("options", [{"on_pool": True}, {"on_pool": True, "affinity": "cpu", "require": True}, {}])
 @pytest.mark.parametrize("shape", ["one reducer", "two reducers", "two loads", "shared input"])
 def test_few_values_are_alive_at_once(shape, options):
+    """Half of the workers go on loading, so the others keep pace only with one step for each load."""
     alive = weakref.WeakSet()
     counts = []
 
@@ -52,7 +53,7 @@ def test_few_values_are_alive_at_once(shape, options):
     if shape == "two reducers":
         outputs += add_nodes(lambda **values: 1, **inputs)
     assert sum(run_graph(builder.build(*outputs)).values()) == len(outputs)
-    assert max(counts) <= 20
+    assert max(counts) <= (0.75 * len(counts) if shape.startswith("two") else BRANCHES / 2)
 
 
 async def receive_value(value):
@@ -75,6 +76,58 @@ def test_receivers_do_not_take_the_workers_of_an_earlier_sender(receive):
     receivers = [builder.node(CallableOp(receive, on_pool=True), value=load) for load in loads]
     sender = builder.node(CallableOp(send_to_all, on_pool=True))
     assert len(run_graph(builder.build(*receivers, sender))) == 21
+
+
+class Waiting:
+    """Steps that wait in plain functions. A deadlock fails the step, so that no thread is left behind.
+
+    A step that wakes others has a successor, because an output without inputs would go first.
+    """
+
+    def __init__(self, **options):
+        self.builder, self.options, self.event = GraphBuilder(), options, threading.Event()
+
+    def add_chain(self, *functions, **options):
+        inputs = {}
+        for fn in functions:
+            op = CallableOp(lambda fn=fn, **_: fn(), **self.options | options)
+            inputs = {"value": self.builder.node(op, **inputs)}
+        return inputs["value"]
+
+    def wait(self):
+        if not self.event.wait(60):
+            self.event.set()
+            raise TimeoutError("a deadlock")
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("on_pool", [True, False])
+@pytest.mark.parametrize(("depth", "size"), [(1, 1), (1, 2), (1, 3), (1, 4), (2, 1), (2, 2), (3, 2)])
+def test_plain_consumers_wait_for_a_step_that_they_have_passed(depth, size, on_pool):
+    steps = Waiting(on_pool=on_pool)
+    consumers = [steps.add_chain(*[int] * depth, steps.wait) for _ in range(40)]
+    sender = steps.add_chain(*[int] * (depth - 1), steps.event.set, int)
+    assert len(run_graph(steps.builder.build(*consumers, sender), size, size)) == 41
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("on_pool", [True, False])
+@pytest.mark.parametrize(("size", "parties", "branches"), [(2, 2, 8), (4, 4, 8), (3, 2, 40), (6, 3, 40)])
+def test_steps_meet_on_half_of_the_workers_and_in_a_small_graph_on_all(size, parties, branches, on_pool):
+    steps = Waiting(on_pool=on_pool)
+    barrier = threading.Barrier(parties, steps.event.set, timeout=60)
+    outputs = [steps.add_chain(int, steps.wait) for _ in range(branches)]
+    outputs += [steps.add_chain(barrier.wait, int) for _ in range(parties)]
+    assert len(run_graph(steps.builder.build(*outputs), size, size)) == len(outputs)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("worker", ["thread-0", "thread-1"])
+def test_consumers_leave_the_only_worker_that_fits_an_earlier_step(worker):
+    steps = Waiting(on_pool=True)
+    consumers = [steps.add_chain(int, steps.wait) for _ in range(40)]
+    sender = steps.add_chain(steps.event.set, int, affinity=worker, require=True)
+    assert len(run_graph(steps.builder.build(*consumers, sender))) == 41
 
 
 @pytest.mark.medium
