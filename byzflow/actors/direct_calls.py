@@ -17,7 +17,7 @@ from byzflow.actors.calls import await_with_plain_errors, call_with_plain_errors
 from byzflow.actors.host import attach_executor
 from byzflow.actors.remote import LinkWorker
 from byzflow.actors.rpc import RESULT
-from byzflow.transport.link import Frame
+from byzflow.transport.link import Frame, Unreadable
 from byzflow.transport.memory_link import MAX_MESSAGE_BYTES, ProcessLink
 
 
@@ -25,6 +25,7 @@ class DirectCalls(ThreadPoolExecutor):
     def __init__(self, fd: int, link: ProcessLink, worker: LinkWorker) -> None:
         super().__init__(1, thread_name_prefix=f"byzflow-{worker.host.name}")
         attach_executor(worker.host, self)
+        os.set_inheritable(fd, False)
         self.is_computing = False
         self._fd, self._link, self._worker = fd, link, worker
         self._loop, self._context = asyncio.get_running_loop(), copy_context()
@@ -41,8 +42,16 @@ class DirectCalls(ThreadPoolExecutor):
         while self._fd in select.select([self._fd, self._job_count], [], [])[0]:  # a direct call is always the older
             if not (head := os.read(self._fd, MAX_MESSAGE_BYTES)):
                 return
-            self._answer(self._link.read_bypassed(head))
+            self._answer(self._read_frame(head))
         os.eventfd_read(self._job_count)
+
+    def _read_frame(self, head: bytes) -> Frame:
+        async def read_on_main_thread() -> Frame:  # some modules can be imported only there
+            return self._link.read_bypassed(head)
+
+        if isinstance((frame := self._link.read_bypassed(head)).body, Unreadable):
+            return asyncio.run_coroutine_threadsafe(read_on_main_thread(), self._loop).result()
+        return frame
 
     def _answer(self, frame: Frame) -> None:
         """Answer a call. The event loop takes over one that is unreadable, or ends with an error or an awaitable."""

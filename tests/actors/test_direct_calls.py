@@ -1,10 +1,12 @@
 """A repeated call goes straight to the thread of an idle process worker, and behaves as the first one."""
 
 import asyncio
+import os
 import sys
 import threading
 import time
 import traceback
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -66,6 +68,28 @@ def test_results_and_errors_of_each_kind():
             with pytest.raises(error):
                 await call(*args)
         assert await call(is_direct)
+
+    run_on_worker(check)
+
+
+class Imported:
+    def __reduce__(self):
+        return import_module, ("sets_a_handler",)
+
+
+def test_an_argument_may_import_a_module_that_needs_the_main_thread(tmp_path, monkeypatch):
+    (tmp_path / "sets_a_handler.py").write_text("import signal\nsignal.signal(signal.SIGUSR1, signal.SIG_IGN)")
+    monkeypatch.syspath_prepend(tmp_path)
+
+    async def check(worker, call):
+        assert await call(getattr, Imported(), "__name__") == "sets_a_handler"
+
+    run_on_worker(check)
+
+
+def test_programs_do_not_inherit_the_socket():
+    async def check(worker, call):
+        assert not await call(lambda: os.get_inheritable(here()._executor._fd))
 
     run_on_worker(check)
 
