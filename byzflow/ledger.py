@@ -29,6 +29,7 @@ from byzflow.aggregation.participation import Neutral, aggregate_round
 from byzflow.api import aggregate
 from byzflow.common import formats
 from byzflow.common.devices import list_gpus
+from byzflow.common.numerics import view_as_bytes
 from byzflow.common.output_files import append_bytes, check_kind, replace_file
 from byzflow.engine.cuda import find_obstacle
 from byzflow.engine.declared_state import unpack_state
@@ -75,9 +76,9 @@ def array_to_bytes(value: Any) -> bytes:
     headers: list[tuple[str | None, str, list[int]]] = []
     bodies: list[bytes] = []
     for name, leaf in leaves.items():
-        tensor = torch.as_tensor(leaf, device=CPU).detach().contiguous()
+        tensor = torch.as_tensor(leaf, device=CPU)
         headers.append((name, str(tensor.dtype).removeprefix("torch."), list(tensor.shape)))
-        bodies.append(tensor.reshape(-1).view(torch.uint8).numpy().tobytes())
+        bodies.append(view_as_bytes(tensor).numpy().tobytes())
     return msgspec.json.encode(headers) + b"\n" + b"".join(bodies)
 
 

@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from byzflow.common import formats
+from byzflow.common.numerics import view_as_bytes
 from byzflow.common.output_files import copy_mode, set_mode
 from byzflow.common.system import sync_folder
 from byzflow.engine.extras import PerRow
@@ -315,5 +316,5 @@ def hash_tensors(arrays: Mapping[str, Tensor], text: str = "") -> str:
     for name in sorted(arrays):
         array = arrays[name].detach().cpu()
         total.update(f"{name}\0{array.dtype}\0{tuple(array.shape)}\0".encode())
-        total.update(array.contiguous().flatten().view(torch.uint8).numpy().data)
+        total.update(view_as_bytes(array).numpy().data)
     return total.hexdigest()

@@ -36,6 +36,12 @@ def view_bits(array: Tensor) -> Tensor:
     return array.view(BITS[array.itemsize])
 
 
+def view_as_bytes(tensor: Tensor) -> Tensor:
+    """Return the values as flat bytes. Even a contiguous tensor may have any stride, if it has at most one value."""
+    flat = tensor.detach().resolve_conj().resolve_neg().reshape(-1)
+    return (flat if flat.stride(0) == 1 else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8)
+
+
 def compute_sum(values: Tensor) -> Tensor:
     """Return the sum of all values in float32, without a wider copy of them."""
     sums = [block.sum(dtype=torch.float32) for block in _split_for_widening(values)]

@@ -15,6 +15,7 @@ import numpy as np
 import torch
 
 from byzflow.actors.subtask import Pool
+from byzflow.common.numerics import view_as_bytes
 from byzflow.errors import GraphError
 from byzflow.graph.nodes import ComputationGraph
 from byzflow.graph.scheduler import NodeScheduler
@@ -37,9 +38,8 @@ def hash_content(value: Any) -> bytes | None:
 def _serialize_for_hash(value: Any) -> Iterator[bytes]:
     yield type(value).__qualname__.encode()
     if type(value) is torch.Tensor and value.layout == torch.strided and not (value.requires_grad or value.is_meta):
-        dense = value.cpu().resolve_conj().resolve_neg().contiguous()
-        yield f"{dense.dtype} {tuple(dense.shape)} {value.device}".encode()
-        yield dense.as_strided([dense.numel()], [1]).view(torch.uint8).numpy().tobytes()
+        yield f"{value.dtype} {tuple(value.shape)} {value.device}".encode()
+        yield view_as_bytes(value.cpu()).numpy().tobytes()
     elif type(value) is np.ndarray and not value.dtype.hasobject:
         yield f"{value.dtype.descr} {value.shape}".encode()
         yield value.tobytes()

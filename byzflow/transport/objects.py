@@ -8,6 +8,7 @@ import pickle
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
 from traceback import walk_tb
 from types import FunctionType, ModuleType, TracebackType
@@ -17,6 +18,7 @@ import cloudpickle
 import torch
 
 from byzflow.common.devices import list_gpus
+from byzflow.common.numerics import view_as_bytes
 from byzflow.errors import ArgumentError, RemoteError, error_from_wire, error_to_wire, format_error
 from byzflow.transport.link import Frame, Unreadable
 
@@ -65,19 +67,22 @@ class _Pickler(_CodePickler):
             if value.device.type != "cpu":
                 is_parameter = type(value) is torch.nn.Parameter
                 return _on_device, (value.detach().cpu(), value.device, value.requires_grad, is_parameter)
-            dense = value.detach().resolve_neg().contiguous()  # with at most one value, it may still have any stride
-            flat = dense.as_strided([dense.numel()], [1]).view(torch.uint8).numpy()
+            flat = view_as_bytes(value).numpy().data
             rebuild: tuple[Any, ...] = (pickle.PickleBuffer(flat), value.dtype, tuple(value.shape), value.requires_grad)
             return _parameter if type(value) is torch.nn.Parameter else _tensor, rebuild
         return super().reducer_override(value)
 
 
 class _ErrorPickler(_Pickler):
+    def __init__(self, *args: Any, seen: set[int] | None = None, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._seen = seen or set()  # the ids of errors, whose causes may form a circle
+
     def reducer_override(self, value: Any) -> Any:
-        return _reduce_error(value) if isinstance(value, BaseException) else super().reducer_override(value)
+        return _reduce_error(value, self._seen) if isinstance(value, BaseException) else super().reducer_override(value)
 
 
-def _reduce_error(error: BaseException) -> tuple[Any, ...]:
+def _reduce_error(error: BaseException, seen: set[int]) -> tuple[Any, ...]:
     """Pickle a raised error with its traceback and cause. Leave out a constructor or attributes that would fail."""
     summary = error_to_wire(error)
     twin = None
@@ -89,11 +94,14 @@ def _reduce_error(error: BaseException) -> tuple[Any, ...]:
     else:
         attributes = {name: value for name, value in vars(error).items() if _try_pickle(value)}
         args = error.args if _try_pickle(error.args) else summary[1:]
-        function, arguments, state = _rebuild_error, (type(error), args, attributes, twin is None), None
+        message = summary[1] if twin is None else None
+        function, arguments, state = _rebuild_error, (type(error), args, attributes, message), None
     frames = [(frame.f_code.co_filename, frame.f_code.co_name, line) for frame, line in walk_tb(error.__traceback__)]
     link = "__cause__" if error.__suppress_context__ else "__context__"
-    earlier = getattr(error, link)
-    chain = None if earlier is None else (link, _try_pickle(earlier, _ErrorPickler), error_to_wire(earlier))
+    earlier = None if id(error) in seen else getattr(error, link)
+    seen.add(id(error))
+    pickler = partial(_ErrorPickler, seen=seen)
+    chain = None if earlier is None else (link, _try_pickle(earlier, pickler), error_to_wire(earlier))
     return function, arguments, (state, frames, chain), None, None, _restore_error
 
 
@@ -104,10 +112,13 @@ def _try_pickle(value: Any, pickler: Any = _Pickler) -> bytes:
     return b""
 
 
-def _rebuild_error(cls: Any, args: Sequence[Any], attributes: dict[str, Any], is_remote: bool) -> Any:
+def _rebuild_error(cls: Any, args: Sequence[Any], attributes: dict[str, Any], message: str | None) -> Any:
+    """Return an error without calling its constructor. With a `message`, programs may catch it as a RemoteError."""
     builtin = next(base for base in cls.__mro__ if base.__module__ == "builtins")
-    if is_remote and isinstance(error_from_wire([cls.__name__, ""]), RemoteError):  # programs may catch it as that
-        cls = type(cls.__name__, (cls, RemoteError), {"__module__": cls.__module__})
+    if message is not None and isinstance(error_from_wire([cls.__name__, ""]), RemoteError):
+        reduced = _rebuild_error, (cls, args, attributes, message)
+        members = {"__module__": cls.__module__, "__str__": lambda _: message, "__reduce__": lambda _: reduced}
+        cls = type(cls.__name__, (cls, RemoteError), members)
     error = builtin.__new__(cls, *args)
     builtin.__init__(error, *args)
     vars(error).update(attributes)

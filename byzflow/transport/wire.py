@@ -21,6 +21,7 @@ import msgspec
 import numpy as np
 import torch
 
+from byzflow.common.numerics import view_as_bytes
 from byzflow.errors import WireError
 from byzflow.transport.arena import compute_aligned_offsets
 from byzflow.transport.link import Frame
@@ -189,10 +190,8 @@ def _to_msgpack(value: Any, arrays: list[_Array], bodies: list[memoryview], dept
     if isinstance(value, torch.Tensor):
         if value.dtype not in DTYPE_NAMES or value.layout != torch.strided:
             raise TypeError(f"a tensor of {value.dtype}, {value.layout}")
-        dense = value.detach().cpu().resolve_conj().resolve_neg().contiguous()
-        flat = dense.as_strided([value.numel()], [1])  # an empty one may have any stride
         arrays.append(_Array(DTYPE_NAMES[value.dtype], list(value.shape), True, value.requires_grad))
-        bodies.append(flat.view(torch.uint8).numpy().data)
+        bodies.append(view_as_bytes(value.cpu()).numpy().data)
     elif isinstance(value, np.ndarray):
         if value.dtype.name not in DTYPES or not value.dtype.isnative:
             raise TypeError(f"an array of {value.dtype}")

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import pickle
 import signal
 import subprocess
 import sys
@@ -75,6 +76,11 @@ class TwoArguments(OSError):
         self.lock = threading.Lock()
 
 
+class DescribesItsLock(TwoArguments):
+    def __str__(self):
+        return f"locked: {self.lock.locked()}"
+
+
 @dataclass(frozen=True)
 class Frozen(Exception):
     code: int
@@ -89,6 +95,7 @@ def send_error(error):
     [
         Reworded("label"),
         TwoArguments(1, 2),
+        DescribesItsLock(1, 2),
         Frozen(3),
         ValueError(threading.Lock()),
         FileNotFoundError(2, "no such file", "a.csv"),
@@ -122,6 +129,21 @@ def test_a_circle_of_causes_and_a_cause_of_an_unknown_class_cost_no_error(tmp_pa
     del sys.modules["only_on_worker"]
     cause = unpickle_frame(*pickled).body.__cause__
     assert (type(cause), str(cause)) == (RemoteError, "Hidden: deep")
+
+
+def test_an_error_without_a_usable_constructor_is_a_remote_error_and_can_be_pickled():
+    error = pickle.loads(pickle.dumps(send_error(TwoArguments(1, 2))))
+    assert isinstance(error, RemoteError)
+    assert isinstance(error, TwoArguments)
+    assert str(error) == "1 and 2"
+
+
+def test_an_error_that_was_raised_from_its_own_group_is_sent_in_few_bytes():
+    member = ValueError("member")
+    member.__cause__ = group = ExceptionGroup("group", [member])
+    assert len(pickle_frame(Frame("error", 1, member))[0]) < 2000
+    group.__cause__ = member  # two circles
+    assert type(send_error(member).__cause__) is ExceptionGroup
 
 
 def print_and_die(code):

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from byzflow.common.module_arrays import get_saved_buffers
+from byzflow.common.numerics import view_as_bytes
 from byzflow.peers.catch_up import compute_median_buffer
 from byzflow.peers.network.description_frames import check_bytes
 from byzflow.peers.network.messages import NodeId
@@ -50,7 +51,7 @@ class SharedBuffers:
         arrays = self._get_arrays()
         if not arrays or {name: array.nbytes for name, array in arrays.items()} != self._sizes:
             return None
-        return [torch.cat([array.cpu().contiguous().view(-1).view(torch.uint8) for array in arrays.values()])]
+        return [torch.cat([view_as_bytes(array.cpu()) for array in arrays.values()])]
 
     def check(self, contract: Contract, value: Any) -> str | None:
         """Return the fault of a message's value; None if it is valid."""

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from byzflow.common.numerics import view_as_bytes as view_as_bytes
 from byzflow.engine.host_copies import HostCopy as HostCopy
 
 
@@ -31,8 +32,3 @@ class JoinedCopy:
                 self._tensors[index] = part.clone().view(source.dtype).view(source.shape)
         self._copies = []
         return self._tensors
-
-
-def view_as_bytes(tensor: Tensor) -> Tensor:
-    flat = tensor.detach().resolve_conj().resolve_neg().reshape(-1)
-    return (flat if flat.stride(0) == 1 else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8)
