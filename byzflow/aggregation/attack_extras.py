@@ -134,6 +134,12 @@ def list_inner_operators(operator: Operator) -> list[Operator]:
     return [value for value in values if isinstance(value, Operator)]
 
 
+def list_stages(*operators: Operator) -> list[Operator]:
+    """Return the stages of these chains, each followed by the stages inside it."""
+    stages = [stage for operator in operators for stage in operator.parts]
+    return [found for stage in stages for found in (stage, *list_stages(*list_inner_operators(stage)))]
+
+
 def warn_of_mirrored_sign(attack: Operator) -> None:
     """Warn once if an attack on updates or models, or one inside it, has the opposite sign of its paper's."""
     if isinstance(attack, Attack) and attack._is_mirrored_on_updates:

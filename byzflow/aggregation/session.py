@@ -6,12 +6,14 @@ from collections.abc import Collection
 from logging import INFO, WARNING, getLogger
 from typing import Any
 
+from byzflow.aggregation.attack_extras import list_stages
 from byzflow.aggregation.common_numbers import Restore, restore_equal
 from byzflow.aggregation.round_runner import RoundRunner, check_trusted
 from byzflow.aggregation.round_updates import RoundUpdates
 from byzflow.aggregation.server_loss import check_max_validated, check_server_loss
 from byzflow.aggregation.server_round import RoundResult
 from byzflow.aggregation.tolerance import Tolerance
+from byzflow.registry.plugins import GROUP, installed
 from byzflow.verdicts.hosts import RoundHost
 
 
@@ -59,13 +61,16 @@ class ServerSession(RoundRunner):
         check_trusted(self.operator, self.trusted, excluded)
 
     def make_restore(self, updates: RoundUpdates, result: RoundResult, has_sizes: bool) -> Restore:
-        """Rejected and excluded senders do not count. One of more than f senders is honest."""
+        """Rejected and excluded senders do not count. One of more than f senders is honest. A plugin may add noise."""
         ignored = {*result.findings.excluded, *(updates.senders[row] for row in result.rejected)}
         models = [model for node, model in zip(updates.senders, updates.models, strict=True) if node not in ignored]
         # A named stage keeps its result, so it may only drop updates, or have lost the numbers by rounding.
-        only_filters = all(getattr(stage, "drops_rows", False) for stage in self.operator.parts[:-1])
+        *earlier, last = stages = list_stages(self.operator)
+        only_filters = all(getattr(stage, "drops_rows", False) or stage.name == "layerwise" for stage in earlier)
         is_auto = self.rule.policy.keeps_common_numbers and only_filters and not self.is_outvoted
+        is_auto &= last.name in ("mean", self.rule.policy.rule.partition("(")[0])  # an app may assign another rule
         only_rounds = self.operator.shift_invariant and not (has_sizes or result.step is None or result.step.votes)
+        only_rounds &= {*map(type, stages)} <= {own.operator for own in installed().of_kind() if own.package == GROUP}
 
         def restore(name: Any, array: Any) -> None:
             arrays = [model[name] for model in models if name in model]

@@ -15,7 +15,7 @@ import torch
 from byzflow import __version__
 from byzflow.actors.calls import task_group
 from byzflow.actors.subtask import Pool, SubTask
-from byzflow.aggregation.attack_extras import list_inner_operators
+from byzflow.aggregation.attack_extras import list_stages
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.benchmark.drawn.data import check_data
 from byzflow.benchmark.drawn.results import split_rule
@@ -94,15 +94,8 @@ def hash_plugins(rule: str, attack: str, f: int) -> list[str]:
     operators = [parse_aggregator(rule, f)]
     if attack:
         operators.append(parse_attack(attack, f=f))
-    modules = {type(operator).__module__ for operator in _add_inner_operators(operators) if _is_plugin(operator)}
+    modules = {type(stage).__module__ for stage in list_stages(*operators) if _is_plugin(stage)}
     return sorted(map(hash_module_source, modules))
-
-
-def _add_inner_operators(operators: Iterable[Operator]) -> Iterator[Operator]:
-    for operator in operators:
-        for stage in operator.parts:
-            yield stage
-            yield from _add_inner_operators(list_inner_operators(stage))
 
 
 def _is_plugin(operator: Operator) -> bool:

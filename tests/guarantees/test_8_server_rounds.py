@@ -5,7 +5,9 @@ import pytest
 import torch
 
 import byzflow
+from byzflow.operators import CoordinateWise
 from byzflow.registry.policies import RELEASE_KEY
+from byzflow_aggregators.layerwise import Layerwise
 from tests.guarantees.hosts import run
 from tests.guarantees.setups import SERVERS, STARS, Setup, on_setups
 from tests.guarantees.sites import CLAMPED_VALUE, PRUNING_ROUND, Sites
@@ -68,6 +70,28 @@ def test_a_named_rule_keeps_its_own_result(rule):
     result = byzflow.RobustServer(rule, f=1).aggregate(updates).value
     expected = byzflow.aggregate(rule.replace("auto", "screened_mean"), list(updates.values()), f=1)
     torch.testing.assert_close(result, expected)
+
+
+@pytest.mark.parametrize("rule", ["layerwise(rule=clipping(c=0.1) | auto)", "layerwise(rule=auto)"])
+def test_a_nested_stage_keeps_its_clipping(rule):
+    start, models = make_models()
+    result = byzflow.RobustServer(rule, f=1).aggregate(models, start=start).value
+    assert ((result - start).norm() < 0.11) == ("clipping" in rule)
+    assert (read_common(result) == read_common(models[0])) == ("clipping" not in rule)
+
+
+class NoisyMedian(CoordinateWise):
+    name = "noisy_median"
+    shift_invariant = True
+
+    def columns(self, x):
+        return x.median(0).values + torch.randn(x.shape[1])
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_plugin_keeps_its_noise(is_nested):
+    rule = Layerwise(rule=NoisyMedian()) if is_nested else NoisyMedian()
+    assert byzflow.RobustServer(rule).aggregate(dict.fromkeys(range(5), torch.zeros(9))).value.all()
 
 
 def test_f_senders_decide_no_number():
