@@ -69,20 +69,18 @@ def restore_equal(result: Array, arrays: Sequence[Array]) -> None:
     """Give `result` the numbers that are equal in all arrays. A pruning mask leaves zeros of both signs."""
     flat: Any = result.reshape(-1)
     first, second = (arrays[row % len(arrays)].reshape(-1) for row in (0, 1))
+    probes = 5 if first.itemsize == 2 else 2  # numbers in half precision are often equal by chance
     size = BLOCK_ELEMENTS if isinstance(flat, np.ndarray) or flat.is_cpu else max(len(flat), 1)
     has_changed = False
     for start in range(0, len(flat), size):
         block = slice(start, start + size)
         common = _read_values(first[block])
         is_equal = _read_values(second[block]) == common
-        if not is_equal.any():
+        if not _drop_unequal(is_equal, common, arrays[2:probes], block):
             continue
         is_lost = is_equal & (_read_values(flat[block]) != common)
         is_equal ^= is_lost  # the result has these values, so at most the sign of a zero changes
-        for other in arrays[2:]:
-            if not is_lost.any():
-                break
-            is_lost &= _read_values(other.reshape(-1)[block]) == common
+        _drop_unequal(is_lost, common, arrays[probes:], block)
         target, source = _read_bits(flat[block]), _read_bits(first[block])
         if (is_copied := (is_equal | is_lost) & (target != source)).any():
             target ^= (target ^ source) * is_copied
@@ -102,6 +100,15 @@ def restore_unchanged(result: Tensor, loaded: Tensor, arrays: Sequence[Tensor], 
 def restore_numbers(result: Tensor, source: Tensor, places: NDArray[np.bool_]) -> None:
     """`result` must be contiguous."""
     np.copyto(_read_bits(result), _read_bits(source), where=places)
+
+
+def _drop_unequal(places: Any, common: Any, arrays: Sequence[Array], block: slice) -> bool:
+    """Keep the places at which this block of each array has the `common` value. Return whether one is left."""
+    for array in arrays:
+        if not places.any():
+            return False
+        places &= _read_values(array.reshape(-1)[block]) == common
+    return bool(places.any())
 
 
 def _read_values(array: Array) -> Any:

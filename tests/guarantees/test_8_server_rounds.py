@@ -5,6 +5,7 @@ import pytest
 import torch
 
 import byzflow
+from byzflow.aggregation.common_numbers import restore_equal
 from byzflow.operators import CoordinateWise
 from byzflow.registry.policies import RELEASE_KEY
 from byzflow_aggregators.layerwise import Layerwise
@@ -92,6 +93,13 @@ class NoisyMedian(CoordinateWise):
 def test_a_plugin_keeps_its_noise(is_nested):
     rule = Layerwise(rule=NoisyMedian()) if is_nested else NoisyMedian()
     assert byzflow.RobustServer(rule).aggregate(dict.fromkeys(range(5), torch.zeros(9))).value.all()
+
+
+@pytest.mark.parametrize("dtype", FLOATS)
+def test_the_rule_decides_a_number_in_which_any_one_sender_differs(dtype):
+    result = torch.full((8,), 3, dtype=dtype)
+    restore_equal(result, list(torch.eye(7, 8, dtype=dtype)))
+    assert result.tolist() == [3] * 7 + [0]
 
 
 def test_f_senders_decide_no_number():
