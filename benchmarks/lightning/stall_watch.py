@@ -69,7 +69,7 @@ def measure_share(n: int, seconds: float, is_stalled: bool, folder: Path) -> flo
     share = (time.process_time() - cpu_start) / (time.monotonic() - start)
     watch.state = "error"
     thread.join()
-    first.client.close()
+    first.client.close(1)
     others.kill()
     return share
 

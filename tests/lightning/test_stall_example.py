@@ -23,7 +23,7 @@ def check_restart(outcome, rank):
     assert re.findall(r"the training (?:starts|ends) at step (\d+)", outcome.output)[-2:] == ["25", "60"], (
         outcome.output
     )
-    assert f"Missing is rank {rank} " in outcome.output
+    assert f"because of rank {rank} " in outcome.output
     assert outcome.list_lost_ranks() == [rank]
 
 

@@ -1,5 +1,6 @@
 """The decisions of the watch for stalls, in one process."""
 
+import gc
 import os
 import subprocess
 import sys
@@ -18,7 +19,7 @@ from byzflow_lightning import RankWatch, RobustDDP, RobustDDPStrategy
 from byzflow_lightning.ddp.stalls import judge, member
 from byzflow_lightning.ddp.stalls.processes import LocalRanks, identify_process
 from byzflow_lightning.ddp.stalls.slow_ranks import WINDOW_BATCHES, SlowRanks, Window, summarize_batches
-from byzflow_lightning.ddp.stalls.stacks import find_missing_ranks, format_stacks
+from byzflow_lightning.ddp.stalls.stacks import find_missing_ranks, format_stacks, get_running_frame
 from byzflow_lightning.ddp.stalls.store import Post, StoreClient, start_thread
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, simulate_ranks
 from byzflow_lightning.reducer.faults.lasting_error import is_group_error
@@ -44,6 +45,7 @@ FAILED, RAISED, STOPPED = Post("failed"), Post("error", error="KeyError"), Post(
         ([WAITING, ELSEWHERE], [], True, []),
         ([WAITING, WAITING, WAITING], [], True, []),
         ([BUSY, BUSY, BUSY], [], True, []),
+        ([BUSY, BUSY, ELSEWHERE], [], True, []),  # the one healthy rank waits
         ([STOPPED, STOPPED, ELSEWHERE], [], True, []),
         ([BUSY, STOPPED, STOPPED], [], True, []),
         ([FAILED, FAILED, Post("stopped", step=1)], [], True, []),
@@ -59,6 +61,13 @@ def test_equal_stacks_are_grouped_and_an_old_one_is_marked():
     assert old.startswith("  ranks [1]: an old stack")
     assert others.startswith("  ranks [0, 2]: step 0")
     assert "\x1b" not in format_stacks(posts, [1])
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="it collects garbage only between instructions")
+def test_no_garbage_is_collected_while_the_frames_are_read():
+    with mock.patch.object(sys, "_current_frames", side_effect=lambda: {1: gc.isenabled()}):
+        assert get_running_frame(1) is False
+    assert gc.isenabled()
 
 
 def find_delays(draw_seconds, windows=12):
@@ -121,6 +130,8 @@ def test_an_error_is_the_groups_if_it_comes_from_a_wait():
     assert is_group_error(wrapped)
     assert not is_group_error(catch_error(lambda: torch.ones(2) + torch.ones(3)))
     assert not is_group_error(catch_error(lambda: threading.Condition().wait()))
+    options = SimpleNamespace(wait=-1)
+    assert not is_group_error(catch_error(lambda: torch.ones(options.wait)))
     assert not is_group_error(RuntimeError("Application timeout"))
 
 
@@ -170,7 +181,7 @@ def test_a_broken_store_neither_blames_a_rank_nor_holds_the_end_of_a_training(ki
     assert rank.is_isolated
     watch.state = "stopped"
     thread.join()
-    rank.client.close()
+    rank.client.close(0)
     is_released.set()
     assert not caplog.records
     assert not list(tmp_path.iterdir())

@@ -7,6 +7,8 @@ from dataclasses import replace
 import pytest
 import torch
 
+from tests.lightning.compiled_steps import train_compiled_modules
+from tests.lightning.shared_ranks import call_on_ranks
 from tests.lightning.stalls import BATCHES, EPOCHS, StallCase, StallingModule, fit, run_case
 from tests.tiers import weekly_except
 
@@ -75,7 +77,7 @@ def test_a_hung_rank_is_named_with_its_line_and_the_last_step_is_saved(case, tmp
     assert outcome.code != 0
     assert outcome.list_lost_ranks() == [case.rank], outcome.output
     place = rf"step \d+ \({PHASES[case.phase]}\), at stalls.py:\d+ in read_from_lost_mount"
-    assert re.search(rf"Missing is rank {case.rank} \(\S+ cpu\): .* {place}", outcome.output), outcome.output
+    assert re.search(rf"because of rank {case.rank} \(\S+ cpu\): .* {place}", outcome.output), outcome.output
     assert re.search(rf"ranks \[{case.rank}\]: {place}", (tmp_path / "stalls.txt").read_text())
     check_last_step(case, outcome)
 
@@ -109,7 +111,7 @@ def test_without_stall_timeout_a_failed_job_names_only_the_lost_rank(case, tmp_p
 def test_a_pause_is_logged_once_and_is_no_fault(tmp_path):
     outcome = run_case(StallCase("pause", "validation", 2, ending="none", batch=11), tmp_path)
     assert outcome.code == 0, outcome.output
-    assert len(re.findall(r"Missing is rank 2 .*\(validation_step\)", outcome.output)) == 1, outcome.output
+    assert len(re.findall(r"because of rank 2 .*\(validation_step\)", outcome.output)) == 1, outcome.output
     assert "no fault" in outcome.output
     assert outcome.list_lost_ranks() == outcome.read_verdict()["findings"] == []
 
@@ -156,3 +158,10 @@ def test_a_slow_rank_is_named_with_its_part_and_is_no_suspect(case, tmp_path):
     assert re.findall(r"rank (\d)", verdict["training"]["delays"]) == [str(case.rank)]
     assert SLOW_PARTS[case.phase] in verdict["training"]["delays"]
     assert verdict["suspects"] == outcome.list_lost_ranks() == []
+
+
+@pytest.mark.weekly
+def test_a_compiled_step_with_manual_optimization_trains_as_in_ddp():
+    plain, *others = call_on_ranks(3, train_compiled_modules)
+    for weights in others:
+        torch.testing.assert_close(weights, plain)

@@ -76,7 +76,7 @@ class Judge:
         self._note_progress()
         if self.state == "failed" or self.has_rank_died:
             member.wait_until(self._has_failure_ended, 4 * member.answer_s + 2 * self._save_s)
-        elif self.state == "stopped" and member.status.judge == member.rank:
+        elif member.status.judge == member.rank:
             self._hand_over()
         if member.status.ends_job:
             member.wait_until(self._follow_ending, 2 * self._save_s + member.answer_s)
@@ -129,14 +129,14 @@ class Judge:
         return self.has_concluded or self._member.is_isolated
 
     def _hand_over(self) -> None:
-        """Tell all ranks that this one leaves on purpose, since the store may end with it."""
+        """Tell all ranks how this one leaves, since the store may end with it."""
         member = self._member
         ended = list(filter(self._local.has_ended, self._local.pids))
         member.run_beat(0)
         has_death = any(rank in ended and post.state == "running" for rank, post in member.posts.items())
         if has_death and not self.has_concluded:  # the launcher has stopped the others
             self._conclude("a rank has died")
-        self._ask("stack", has_first_stopped=member.status.has_first_stopped or member.rank == 0)
+        self._ask("stack", first_state=self.state if member.rank == 0 else member.status.first_state)
         self._compare_speeds()
 
     def _ask(self, request: Request, skipped: Collection[int] = (), timeout_s: float = 0, **fields: Any) -> list[int]:
@@ -161,7 +161,7 @@ class Judge:
         member = self._member
         if not member.is_isolated:
             return find_missing_ranks(member.posts, silent, has_stalled)
-        may_be_lost = member.rank != 0 and not member.status.has_first_stopped
+        may_be_lost = member.rank != 0 and member.status.first_state != "stopped"
         return {0: FIRST_RANK_LOST} if may_be_lost and member.client.is_first_rank_lost(member.beat_s) else {}
 
     def _compare_speeds(self) -> None:
@@ -193,8 +193,8 @@ class Judge:
         if member.idle_s < idle_s or not self._is_acting():
             return
         missing = self._find_missing_ranks(silent, has_stalled=True)
-        has_finished = member.status.has_first_stopped or any(p.state == "stopped" for p in member.posts.values())
-        if has_finished and not missing:  # nobody waits for this rank's last hooks
+        states = {member.status.first_state, *(post.state for post in member.posts.values())}
+        if "stopped" in states and not missing:  # nobody waits for this rank's last hooks
             self._next_look_s = float("inf")
             return
         post = member.posts.get(min(missing, default=member.rank), member.posts[member.rank])
@@ -208,11 +208,11 @@ class Judge:
     def _report(self, event: str, missing: dict[int, str], silent: list[int], is_final: bool) -> None:
         member = self._member
         findings = [f"{faults.describe_rank(self._fault_log, rank)}: {evidence}" for rank, evidence in missing.items()]
-        finding = f"Missing is {join_names(findings, MAX_NAMES)}"
+        finding = f"because of {join_names(findings, MAX_NAMES)}"
         if not missing:
             summary = LOST_STORE if member.is_isolated else "no single rank is missing"
-            finding = f"But {summary}; rank {member.rank} is in {describe_place(member.posts[member.rank])}"
-        text = f"{event}. {finding}."
+            finding = f"but {summary}; rank {member.rank} is in {describe_place(member.posts[member.rank])}"
+        text = f"{event}, {finding}."
         stacks = format_stacks(member.posts, silent)
 
         def write_report() -> None:

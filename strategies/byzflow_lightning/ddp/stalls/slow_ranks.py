@@ -56,7 +56,6 @@ class StepTimer:
         self.progress = 0
         self.windows: tuple[Window, ...] = ()
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def enter_part(self, part: int) -> None:
         self.part = part
         self.progress += 1

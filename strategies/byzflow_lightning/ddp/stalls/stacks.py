@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import sys
 import sysconfig
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
@@ -37,6 +39,18 @@ class Frame(NamedTuple):
         return f"{self.code.co_filename}:{self.line} in {self.code.co_name}"
 
 
+def get_running_frame(thread_id: int) -> FrameType | None:
+    """Return the innermost frame of a thread. Python 3.11 can deadlock if it collects garbage within this call."""
+    must_pause = sys.version_info < (3, 12) and gc.isenabled()
+    if must_pause:
+        gc.disable()
+    try:
+        return sys._current_frames().get(thread_id)
+    finally:
+        if must_pause:
+            gc.enable()
+
+
 def list_frames(frame: FrameType | None, error: BaseException | None) -> list[Frame]:
     """Return the frames of an error, or else those above a running frame, with the innermost one last."""
     frames = []
@@ -66,8 +80,8 @@ def find_user_line(frames: list[Frame]) -> str:
 
 def is_waiting(frame: Frame, has_own_gradients: bool) -> bool:
     """Return whether the innermost frame of a rank waits for other ranks."""
-    if frame.module.startswith("torch.autograd"):  # DDP waits there, after the backward pass
-        return has_own_gradients
+    if has_own_gradients and frame.module.startswith(("torch.autograd", "torch.cuda", "byzflow")):
+        return True  # in compiled code of DDP, or for a GPU that waits
     return frame.module.startswith(WAITING_MODULES) or is_collective_wait(frame.code, frame.offset)
 
 
@@ -92,7 +106,7 @@ def find_missing_ranks(posts: Mapping[int, Post], silent: Collection[int], has_s
     has_waiting_rank = len(busy) < len(running) or any(post.state == "failed" for post in posts.values())
     if has_waiting_rank and 0 < 2 * len(busy) <= len(posts):
         return {rank: f"the others wait for it, and it is in {describe_place(posts[rank])}" for rank in busy}
-    if any(post.state in ("error", "stopped") for post in posts.values()):  # the others may wait for that rank
+    if busy or any(post.state in ("error", "stopped") for post in posts.values()):  # the rest may wait for these
         return {}
     places = {rank: (post.step, post.phase, post.line) for rank, post in posts.items()}
     usual_place, count = Counter(places.values()).most_common(1)[0]

@@ -49,7 +49,7 @@ class Status(msgspec.Struct, frozen=True):
     missing: tuple[int, ...] = ()
     saver: int | None = None
     ends_job: bool = False
-    has_first_stopped: bool = False  # whether rank 0 has left without an error
+    first_state: State = "running"  # that of rank 0, whose process may end the store
 
 
 POST_DECODER = msgspec.json.Decoder(Post)
@@ -94,10 +94,9 @@ class StoreClient:
             self._calls.put((post, claim, silent_beat))
             self._is_idle.wait(timeout_s)
 
-    def close(self) -> None:
+    def close(self, timeout_s: float) -> None:
         self._calls.put(None)
-        if self._is_idle.is_set():
-            self._thread.join()
+        self._thread.join(None if self._is_idle.is_set() else timeout_s)
 
     def is_first_rank_lost(self, timeout_s: float) -> bool:
         """Return whether rank 0 serves this silent store, and its host answers. Else this rank may be cut off."""
@@ -134,7 +133,7 @@ class StoreClient:
         if status.judge == self._rank:
             self.posts = self._read_posts()
         self.status = status
-        if status.has_first_stopped and status.number == post.answered and self._rank != 0:
+        if status.first_state != "running" and status.number == post.answered and self._rank != 0:
             self.has_failed = self._ends_with_first_rank  # torch would print the error of a later call
 
     def _read_posts(self) -> dict[int, Post]:

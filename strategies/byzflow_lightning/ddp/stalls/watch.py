@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import secrets
 import signal
-import sys
 import threading
 import time
 from collections.abc import Callable, Collection
@@ -13,12 +12,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from byzflow.common.torch_internals import get_default_store
 from byzflow.errors import format_error
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.hooks import Hook, Method, do_nothing, restore_attribute, set_attribute
+from byzflow_lightning.ddp.hooks import Method, do_nothing, restore_attribute, set_attribute
 from byzflow_lightning.ddp.loader_workers import is_worker_death
 from byzflow_lightning.ddp.stalls import stacks
 from byzflow_lightning.ddp.stalls.judge import Judge
@@ -39,7 +39,8 @@ def classify_ending(error: BaseException | None) -> State:
         return "stopped"
     if is_group_error(error):
         return "failed"
-    is_terminated = is_worker_death(error) and "signal: Terminated" in str(error)  # launchers signal workers too
+    # A launcher also signals the workers of the loaders.
+    is_terminated = is_worker_death(error) and "signal: Terminated" in f"{error} {error.__cause__}"
     return "stopped" if is_terminated else "error"
 
 
@@ -68,7 +69,11 @@ class StallWatch:
 
     def time_waits(self, owner: Any, name: str) -> None:
         """Let the time in a method count as a wait for other ranks."""
-        self._wrap_method(owner, name, partial(self.timer.run_part, WAIT))
+        self._time_inner_method(owner, name, WAIT)
+
+    def _time_inner_method(self, owner: Any, name: str, part: int) -> None:
+        disable: Any = torch.compiler.disable  # with manual optimization, a compiled step calls this method
+        self._wrap_method(owner, name, disable(partial(self.timer.run_part, part)))
 
     def end_own_backward(self) -> None:
         """Note that this rank has its gradients. The rest of the backward pass waits for the others."""
@@ -97,7 +102,7 @@ class StallWatch:
         finally:
             if handler is not None:
                 signal.signal(signal.SIGTERM, handler)
-            self._member.client.close()
+            self._member.client.close(self._member.beat_s)
             self._error = None
             while self._wrapped:
                 restore_attribute(*self._wrapped.pop())
@@ -109,7 +114,7 @@ class StallWatch:
         self._wrap_method(trainer, internals.STAGE_METHOD, self._run_stage)
         self._wrap_method(trainer.fit_loop.epoch_loop, "advance", self._run_batch)
         self._wrap_method(trainer.strategy, "training_step", partial(self.timer.run_part, FORWARD))
-        self._wrap_method(trainer.strategy, "backward", partial(self.timer.run_part, BACKWARD))
+        self._time_inner_method(trainer.strategy, "backward", BACKWARD)
         if trainer.lightning_module.automatic_optimization:
             self._wrap_method(trainer.precision_plugin, internals.AFTER_CLOSURE_METHOD, self._run_before_update)
         else:  # the program may step any optimizer after a backward pass
@@ -119,7 +124,7 @@ class StallWatch:
 
     def _wrap_method(self, owner: Any, name: str, wrapper: Method) -> None:
         """Wrap a method around its present wrappers."""
-        set_attribute(owner, name, Hook(owner, name, wrapper, vars(owner).get(name)))
+        set_attribute(owner, name, partial(wrapper, getattr(owner, name)))
         self._wrapped.append((owner, name))
 
     def _run_stage(self, run_stage: Method) -> Any:
@@ -157,7 +162,7 @@ class StallWatch:
         trainer, state, error = self._trainer, self.judge.state, self._error
         validated = trainer.fit_loop.epoch_loop.val_loop.batch_progress.total.ready
         post = Post(state, self.timer.progress + validated, trainer.global_step, windows=self.timer.windows)
-        frames = stacks.list_frames(sys._current_frames().get(self._thread_id), error)
+        frames = stacks.list_frames(stacks.get_running_frame(self._thread_id), error)
         if frames:
             post.phase = self._name_phase(frames)
             post.line = stacks.find_user_line(frames)

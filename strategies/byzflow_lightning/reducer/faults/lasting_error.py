@@ -46,8 +46,10 @@ def is_collective_wait(code: CodeType, offset: int) -> bool:
         return True
     instructions = [instruction for instruction in dis.get_instructions(code) if instruction.offset <= offset]
     loads = [instruction for instruction in instructions if instruction.opname.startswith("LOAD")]
-    calls_wait = bool(loads) and loads[-1].argval == "wait"  # as in `work.wait()`; Python's own waits have frames
-    return calls_wait and not instructions[-1].opname.startswith("RAISE")
+    if not loads or loads[-1].argval != "wait":
+        return False
+    call = instructions[-1]
+    return call.opname in ("PRECALL", "CALL") and call.arg == 0  # `work.wait()`; Python's own waits have frames
 
 
 def is_lasting_error(error: BaseException, device: torch.device) -> bool:

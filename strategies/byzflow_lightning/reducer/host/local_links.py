@@ -147,7 +147,8 @@ def _open_links(group: dist.ProcessGroup, device: torch.device) -> LocalLinks | 
     def get_timeout_s() -> float:
         return get_group_timeout(reference(), device).total_seconds()
 
-    return LocalLinks(group.rank(), sockets, get_timeout_s, dist.get_process_group_ranks(group))
+    disable: Any = torch.compiler.disable  # it cannot trace a group's options
+    return LocalLinks(group.rank(), sockets, disable(get_timeout_s), dist.get_process_group_ranks(group))
 
 
 def _connect_ranks(prefix: str, rank: int, n: int, sockets: Sockets, stack: ExitStack) -> Iterator[bool]:

@@ -33,7 +33,7 @@ def get_side_group(group: dist.ProcessGroup, device: torch.device) -> Any:
     if group not in _SIDE_GROUPS:
         _SIDE_GROUPS[group] = _open_side_group(group, device)
     side_group = _SIDE_GROUPS[group]
-    if side_group is not None:  # the program may have set another timeout
+    if side_group is not None and not torch.compiler.is_compiling():  # the program may have set another timeout
         set_backend_timeout(side_group, get_group_timeout(group, device))
     return side_group
 
