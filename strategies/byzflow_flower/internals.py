@@ -113,13 +113,14 @@ def list_arrivals(pull: Any, ids: list[str]) -> dict[str, Callable[[list[str]], 
         return None
     client = pull.__self__._runtime_client
     response = client.PullMessages(module.PullAppMessagesRequest(message_ids=ids))
-    pulls = {}
+    pull_messages: Any = module.HttpGrid.pull_messages
+    pulls: dict[str, Callable[[list[str]], Iterable[Message]]] = {}
     for message, tree in zip(response.messages_list, response.message_object_trees, strict=True):
         single = type(response)(messages_list=[message], message_object_trees=[tree])
         grid = copy(pull.__self__)
         grid._client = copy(client)
         grid._client.PullMessages = lambda request, single=single: single
-        pulls[message.metadata.reply_to_message_id] = partial(module.HttpGrid.pull_messages, grid)
+        pulls[message.metadata.reply_to_message_id] = partial(pull_messages, grid)
     return pulls
 
 
