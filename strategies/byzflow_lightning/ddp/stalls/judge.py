@@ -55,6 +55,7 @@ class Judge:
         self.stall_timeout: float | None = None
         self.state: State = "running"  # of this rank
         self.has_rank_died = False  # as the launcher knows
+        self.has_finished = False  # without an error or a signal
         self.has_concluded = False
 
     @property
@@ -134,7 +135,7 @@ class Judge:
         ended = list(filter(self._local.has_ended, self._local.pids))
         member.run_beat(0)
         has_death = any(rank in ended and post.state == "running" for rank, post in member.posts.items())
-        if has_death and not self.has_concluded:  # the launcher has stopped the others
+        if has_death and not (self.has_finished or self.has_concluded):  # the launcher has stopped the others
             self._conclude("a rank has died")
         self._ask("stack", first_state=self.state if member.rank == 0 else member.status.first_state)
         self._compare_speeds()
@@ -151,6 +152,8 @@ class Judge:
             return [rank for rank, post in posts if post.state in states and post.answered != number]
 
         def has_all_answers() -> bool:
+            if not member.client.replies:
+                return member.is_isolated
             return all(rank in skipped or self._local.has_ended(rank) for rank in list_silent())
 
         member.run_beat(0)

@@ -85,7 +85,7 @@ class Member:
             else:
                 self.status = client.status
             self.posts = client.posts
-        elif self.is_isolated:
+        elif self.is_isolated or not self._replies:
             self.posts = {self.rank: post}
 
     def _answer_request(self) -> None:

@@ -91,7 +91,8 @@ class StallWatch:
             return
         self._error = error
         if error is None:
-            self.timer.progress += 1
+            self.judge.has_finished = True
+            self.timer.progress += 1  # so a pause in the last hook is withdrawn
         self.judge.state = classify_ending(error)
         self._member.wakeup.set()
         # A launcher now signals all ranks, and Lightning's handler would communicate.
