@@ -13,7 +13,7 @@ from byzflow.aggregation.round_updates import RoundUpdates
 from byzflow.aggregation.server_loss import check_max_validated, check_server_loss
 from byzflow.aggregation.server_round import RoundResult
 from byzflow.aggregation.tolerance import Tolerance
-from byzflow.registry.plugins import GROUP, installed
+from byzflow.registry.plugins import OWN_PACKAGES
 from byzflow.verdicts.hosts import RoundHost
 
 
@@ -70,7 +70,7 @@ class ServerSession(RoundRunner):
         is_auto = self.rule.policy.keeps_common_numbers and only_filters and not self.is_outvoted
         is_auto &= last.name in ("mean", self.rule.policy.rule.partition("(")[0])  # an app may assign another rule
         only_rounds = self.operator.shift_invariant and not (has_sizes or result.step is None or result.step.votes)
-        only_rounds &= {*map(type, stages)} <= {own.operator for own in installed().of_kind() if own.package == GROUP}
+        only_rounds &= all(type(stage).__module__.partition(".")[0] in OWN_PACKAGES for stage in stages)
 
         def restore(name: Any, array: Any) -> None:
             arrays = [model[name] for model in models if name in model]

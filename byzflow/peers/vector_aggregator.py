@@ -31,6 +31,7 @@ from byzflow.errors import FederationError, RowsError, SpecError
 from byzflow.operators import ROUND_START, Operator, RowsOperator
 from byzflow.peers.network.messages import SERVER, Heard, NodeId
 from byzflow.peers.network.quantized import QuantizedValues
+from byzflow.registry.plugins import OWN_PACKAGES
 from byzflow.rows import Rows
 from byzflow.verdicts.evidence import SENTENCES, Source
 from byzflow.verdicts.protection import Basis
@@ -47,7 +48,6 @@ EXCLUDED_ROUNDS = "excluded rounds"
 MAX_LAG_STEPS = 3.0
 LAGS = "a neighbour excludes it, but its model may only lag behind, as with fewer local steps"
 LagVote = tuple[NodeId, float, str]
-OWN_PACKAGES = ("byzflow", "byzflow_aggregators", "byzflow_preaggregators", "byzflow_gossip", "byzflow_compat")
 DESCRIBE_LAYERS = "give the nodes a method describe_layers() that returns the shapes in their vectors by name"
 
 

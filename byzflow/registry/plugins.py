@@ -26,6 +26,7 @@ from byzflow.errors import BrokenPlugin, UnknownOperator, format_error, suggest_
 from byzflow.hookspecs import Schema
 from byzflow.operators import Attack, Operator, PreAggregator
 
+OWN_PACKAGES = ("byzflow", "byzflow_aggregators", "byzflow_preaggregators", "byzflow_gossip", "byzflow_compat")
 GROUP = "byzflow"
 T = TypeVar("T")
 DISABLE_ENV_VAR = "BYZFLOW_DISABLE_PLUGINS"

@@ -21,6 +21,7 @@ TEXT_READERS = {
     "byzflow.errors": "errors of torch's loaders",
     "byzflow.verdicts.evidence": "files of version 0.7",
     "byzflow_flower.robust.log_filter": "Flower's log",
+    "byzflow_lightning.ddp.stalls.watch": "errors of torch's loaders",
     "byzflow_ray.tasks": "errors of Ray",
 }
 TEXT_NAME = re.compile("reason|message|sentence|description|problem|warning|claim|evidence|error|head|msg")

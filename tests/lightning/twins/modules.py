@@ -214,7 +214,8 @@ class ModuleWithExpertCounts(Classifier):
 
     def pool_counts(self, hook):
         if hook == self.hook:
-            dist.all_reduce(self.counts)
+            if dist.is_initialized():
+                dist.all_reduce(self.counts)
             self.seen.append(self.counts.tolist())
             self.offsets += 0.002 * (self.counts.mean() - self.counts)
             self.counts.zero_()

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from byzflow.common.torch_internals import get_default_store
 from byzflow.errors import format_error
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.hooks import Method, do_nothing, restore_attribute, set_attribute
+from byzflow_lightning.ddp.hooks import Method, do_nothing, restore_attribute, set_attribute, unwrap_method
 from byzflow_lightning.ddp.loader_workers import is_worker_death
 from byzflow_lightning.ddp.stalls import stacks
 from byzflow_lightning.ddp.stalls.judge import Judge
@@ -106,7 +106,9 @@ class StallWatch:
             self._member.client.close(self._member.beat_s)
             self._error = None
             while self._wrapped:
-                restore_attribute(*self._wrapped.pop())
+                owner, name = self._wrapped.pop()
+                unwrap_method(owner, name)  # `AttackedDDP` wraps the step later
+                restore_attribute(owner, name)
         if self.judge.saves_last_step and self.judge.state == "failed":
             skip_exception_checkpoints(self._trainer)
 
