@@ -42,6 +42,7 @@ MODULES_BY_VERSION: dict[str | None, dict[str, str]] = {
         "byzflow_lightning.strategy": "byzflow_lightning.ddp.strategy",
     },
     None: {
+        "byzflow.peers.common_numbers": "byzflow.aggregation.common_numbers",
         "byzflow.federation.gossip_peer": "byzflow.peers.gossip_peer",
         "byzflow.federation.network": "byzflow.peers.network",
         "byzflow.federation.network.description_frames": "byzflow.peers.network.description_frames",
