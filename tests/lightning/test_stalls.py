@@ -93,7 +93,8 @@ def test_a_lost_rank_is_named_and_the_last_step_is_saved(case, tmp_path):
 
 TIMEOUTS = [
     StallCase("hang", "hook", 0, "RankWatch", "ddp", ending="group"),
-    StallCase("hang", "validation", 2, "RobustDDP", "ddp", ending="group", batch=11),
+    # Without stall_timeout, Lightning's launcher may leave a hung child behind, as in plain DDP.
+    StallCase("hang", "validation", 2, "RobustDDP", "torchrun", ending="group", batch=11),
     StallCase("kill", "forward", 2, "RobustDDP", "ddp", ending="none"),
 ]
 
