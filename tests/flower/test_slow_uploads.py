@@ -17,6 +17,7 @@ from benchmarks.accuracy.clock_grid import ClockGrid
 from byzflow_flower import Robust
 from byzflow_flower.internals import create_empty_run, set_server_identity, stamp_message
 from byzflow_flower.robust import downloads
+from byzflow_flower.robust.stragglers import Stragglers
 from examples.flower_deployment import deploy
 from tests.flower.timed_runs import TIMEOUT_S, count_updates, make_clock_grid, run_on_clock
 from tests.flower_home import CAN_FIND_PROCESSES, stop_processes_with_env
@@ -279,6 +280,27 @@ def test_a_message_that_expires_while_its_node_is_busy_leaves_that_node_missing(
     run_on_clock(strategy, grid, 1)
     assert [entry.node_id for entry in strategy.evaluate_audit[0].rejected] == [10]
     assert grid.now < TIMEOUT_S
+
+
+@pytest.mark.parametrize("is_link_down", [False, True])
+def test_a_message_that_expires_in_a_push_neither_drops_the_others_nor_hides_another_error(is_link_down):
+    class Grid:
+        def push_messages(self, messages):
+            if messages[0].metadata.dst_node_id == 10:
+                messages[0].metadata.ttl = 1e-9
+                raise ConnectionError("status 500")
+            if is_link_down:
+                raise ConnectionError("refused")
+            return [f"to {message.metadata.dst_node_id}" for message in messages]
+
+    stragglers = Stragglers()
+    stragglers._grid = Grid()
+    messages = [Message(RecordDict(), node, "train") for node in (10, 11, 12)]
+    if is_link_down:
+        with pytest.raises(ConnectionError, match="refused"):
+            stragglers.push_requests("train", messages)
+    else:
+        assert stragglers.push_requests("train", messages) == ["to 11", "to 12"]
 
 
 class ThrottlingProxy(socketserver.ThreadingTCPServer):

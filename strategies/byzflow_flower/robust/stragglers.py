@@ -223,7 +223,7 @@ class Stragglers:
         except Exception:
             if not any(map(has_expired, messages)):
                 raise
-            return []  # one has expired on its way
+            return self.push_requests(step, messages)  # without those that have expired on their way
         if len(ids) != len(messages):  # Flower's simulation omits a refused message
             ids = [message.metadata.message_id for message in messages]
         for message_id, message in zip(ids, messages, strict=True):
