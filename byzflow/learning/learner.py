@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from byzflow.common.deprecation import keep_old_names
 from byzflow.common.numerics import is_finite
+from byzflow.common.old_pickles import convert_learner_state
 from byzflow.errors import DataError, ModelError, SpecError
 from byzflow.learning.batches import make_batches
 from byzflow.learning.metrics import evaluate
@@ -148,12 +149,7 @@ class Learner:
         self.last_batch: Any = None
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        if "task" not in state:  # of version 0.1
-            trainable = state["model"].trainable
-            self.task, self.device, self.last_batch = CLASSIFICATION, trainable.device, None
-            self._trained_parameters = [tensor for tensor in state["module"].parameters() if tensor.requires_grad]
-            self._frozen, self._uses_rng = None if bool(trainable.all()) else ~trainable, state["_draws"]
-        vars(self).update(state)
+        vars(self).update(convert_learner_state(state, CLASSIFICATION))
 
     weight_decay, prox_mu = _make_step_property("weight_decay"), _make_step_property("prox_mu")
 

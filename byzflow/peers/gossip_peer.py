@@ -19,7 +19,7 @@ import torch
 from torch import nn
 
 from byzflow.common.numerics import is_finite
-from byzflow.common.old_pickles import set_attributes
+from byzflow.common.old_pickles import convert_peer, set_attributes
 from byzflow.common.output_files import prepare_rounds_file
 from byzflow.errors import ActorError, ArgumentError, FederationError, ModelError, SpecError
 from byzflow.operators import Operator
@@ -172,9 +172,7 @@ class GossipPeer:
 
     def __setstate__(self, state: Any) -> None:
         set_attributes(self, state)
-        if "_history" in state:  # of version 0.12
-            self._options = MixOptions(f=self._f)
-            self._log = PeerLog(reports=[vars(report) for report in state["_history"]])
+        convert_peer(vars(self), MixOptions, PeerLog)
 
     def __enter__(self) -> Self:
         if self._thread is not None:

@@ -10,7 +10,7 @@ from itertools import combinations
 from typing import Any
 
 from byzflow.common.deprecation import keep_old_names
-from byzflow.common.old_pickles import make_setstate
+from byzflow.common.old_pickles import convert_round_state, make_setstate
 from byzflow.verdicts.evidence import FILTERED, Source
 from byzflow.verdicts.protection import WRONG, Basis
 from byzflow.verdicts.tables import share_tables
@@ -101,11 +101,8 @@ class Round:
     filtered: Sequence[str] = ()
     """Those of `exclusions` that a stage before the aggregator has dropped."""
 
-    _set_fields = make_setstate()
-
     def __setstate__(self, state: dict[str, Any]) -> None:
-        filtered = [name for name, reason in state.get("exclusions", {}).items() if FILTERED in reason]
-        self._set_fields({"filtered": filtered} | state)  # up to version 0.12, only the reason showed a filter
+        make_setstate()(self, convert_round_state(state, FILTERED))
 
     @property
     def loss_doubt(self) -> str:

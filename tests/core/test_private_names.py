@@ -103,7 +103,8 @@ OLD_PICKLE_NAMES = {
     },
     "byzflow.federation.nodes": {"_against", "_lies", "_step"},
     "byzflow.federation.runtime.members": {"_making"},
-    "byzflow.learning.learner": {"_draws"},
+    "byzflow.common.old_pickles": {"_draws", "_f", "_frozen", "_history", "_log", "_options", "_trained_parameters"}
+    | {"_uses_rng"},
     "byzflow.learning.model_vector": {"_places"},
     "byzflow.topology.varying": {"_drawn"},
     "byzflow.aggregation.pickles": {"_loss_check", "_monitor", "_own_state", "_standings"},

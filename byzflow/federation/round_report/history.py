@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from byzflow.common.old_pickles import convert_history
 from byzflow.federation.round_report.record import RoundReport
 from byzflow.verdicts.rounds import convert_report
 from byzflow.verdicts.verdict import Verdict, judge_rounds
@@ -25,9 +26,8 @@ class History(list[RoundReport]):
         return judge_rounds(rounds[start:], rounds[:start], self._kept_round) if rounds[start:] else None
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        attributes = dict(state)
-        self.extend(attributes.pop("rounds", ()))  # in the first release, a history held its list
-        vars(self).update(attributes)
+        vars(self).update(state)
+        convert_history(self)
 
 
 def record_kept_round(history: History, number: int | None) -> None:

@@ -14,7 +14,8 @@ from byzflow.aggregation.participation import describe_default_aggregator, resol
 from byzflow.errors import SpecError
 from byzflow.registry.auto import choose_policy, describe_choice, expand_auto, names_auto
 from byzflow.registry.plugins import AUTO, normalize_name
-from byzflow.registry.policies import OLD_POOLING_KEY, RULE_KEY, Policy, read_policy
+from byzflow.registry.policies import Policy, read_policy
+from byzflow_lightning.old_pickles import convert_choice_state
 
 log = getLogger("byzflow_lightning.auto")
 MONITORED = "monitored_mean"
@@ -56,9 +57,8 @@ class AutoChoice:
         return vars(self) | {"policy": self.policy.make_state()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        fields = dict(state)
-        old_policy = {RULE_KEY: fields.pop("rule", ""), OLD_POOLING_KEY: fields.pop("pools_ranks", False)}
-        vars(self).update(fields, policy=read_policy(fields.get("policy", old_policy)))
+        fields = convert_choice_state(state)
+        vars(self).update(fields, policy=read_policy(fields["policy"]))
 
     def expand(self) -> str:
         return expand_auto(self.spec, self.policy.rule, self.f)

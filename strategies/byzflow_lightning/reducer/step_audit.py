@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from byzflow import Aggregation, Operator
 from byzflow.common.old_pickles import make_setstate
+from byzflow_lightning.old_pickles import convert_audit_state
 
 MIN_IGNORED_SHARE = 0.9
 MIN_WEIGHED_STEPS = 10
@@ -76,10 +77,7 @@ class StepAudit:
         return f"{ranks} without a usable gradient{votes}"
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        if "operator" in state:  # of the first release
-            aggregator = "" if state["skipped"] else state["operator"]
-            state = vars(StepAudit(aggregator, state["weights"], tuple(state["rejected"]), 0, state["seconds"]))
-        vars(self).update(state)
+        vars(self).update(convert_audit_state(state, StepAudit))
 
 
 @dataclass
