@@ -75,7 +75,10 @@ POLICIES: dict[str, dict[tuple[RunKind, ...], Policy]] = {
     "0.12": {("fifth",): Policy("adaptive_mean", "clipped mean")},
     "0.13": {("peer",): Policy("adaptive_gossip")},
     "0.14": {("ddp",): Policy("monitored_mean(detect_bias=true)", "clipped mean", "healthy ranks")},
-    "0.15": {("peer",): Policy("adaptive_gossip(fully_connected=true)")},
+    "0.15": {
+        ("ddp",): Policy("monitored_mean(detect_bias=true, discount_repeats=true)", "clipped mean", "healthy ranks"),
+        ("peer",): Policy("adaptive_gossip(fully_connected=true)"),
+    },
 }
 """The changes of each release, oldest first. Resumed runs depend on them, so a released entry never changes."""
 

@@ -23,7 +23,7 @@ if DEVICE != SIMULATED_DEVICE:
 from benchmarks.speed.device_work import count_call
 from tests.second_device.device import count_work
 
-BIAS_TEST = "monitored_mean(detect_bias=true)"
+BIAS_TEST = "monitored_mean(detect_bias=true, discount_repeats=true)"
 
 
 def test_the_default_aggregator_is_lean():

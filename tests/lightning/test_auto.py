@@ -14,7 +14,7 @@ from tests.lightning.small_models import fit_module, make_loader, make_module, m
 from tests.released.future_release import patch_auto_rule
 from tests.tiers import weekly_case
 
-DDP_RULE = "monitored_mean(f=1, detect_bias=true)"
+DDP_RULE = "monitored_mean(f=1, detect_bias=true, discount_repeats=true)"
 OLDER_RULE = "arc(f=1) | caf(f=1)"
 
 

@@ -68,7 +68,7 @@ def test_a_run_of_0_13_keeps_its_rule_and_a_new_run_does_not():
     rule, verdict = call_on_ranks(4, biases.fit, OLD_CHECKPOINT, None, 5)
     assert (rule, verdict.first_round, verdict.suspects) == ("monitored_mean(f=1)", 11, [])
     rule, verdict = call_on_ranks(4, biases.fit)
-    assert rule == "monitored_mean(f=1, detect_bias=true)"
+    assert rule == "monitored_mean(f=1, detect_bias=true, discount_repeats=true)"
     assert "most in net.second.weight" in str(verdict)
 
 

@@ -11,7 +11,8 @@ from byzflow_lightning.ddp.samplers import UNKNOWN, hash_samplers
 from byzflow_lightning.reducer.faults.exclusions import ClippingLog
 from tests.lightning.devices_and_streams import BAD_RANK, REDUCTION_MODES, BatchStream
 
-EXCLUDING_RULE, CLIPPING_RULE = "monitored_mean(f=1, detect_bias=true)", "monitored_mean(f=1, exchangeable=false)"
+EXCLUDING_RULE = "monitored_mean(f=1, detect_bias=true, discount_repeats=true)"
+CLIPPING_RULE = "monitored_mean(f=1, exchangeable=false)"
 SAMPLES = range(12)
 SHARD_FAULTS = [f"{way}, {spoil}" for way in REDUCTION_MODES for spoil in ("spoil_received", "spoil_result")]
 

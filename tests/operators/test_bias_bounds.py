@@ -18,7 +18,7 @@ def add_step(test, sketches, f=1, included=None, shares=None):
 
 
 def make_test(n):
-    return BiasTest.from_entries([None] * n)
+    return BiasTest.from_entries([None] * n, discount_repeats=True)
 
 
 @pytest.mark.parametrize(

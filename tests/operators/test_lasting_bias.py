@@ -7,10 +7,11 @@ import byzflow
 from byzflow.aggregation.bias_test import PAIR_SCALARS
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.sender_history import COLUMNS, HISTORY, stack_entries
-from byzflow.passes import PerRow
+from byzflow.errors import SpecError
 from byzflow.rows import Rows
 
-RULE = "monitored_mean(detect_bias=true)"
+RULE = "monitored_mean(detect_bias=true, discount_repeats=true)"
+UNDISCOUNTED_RULE = "monitored_mean(detect_bias=true)"
 D = 600
 
 pytestmark = pytest.mark.medium
@@ -115,7 +116,13 @@ def draw_repeated_batches(steps, repeats):
 def test_repeated_batches_are_no_new_evidence(repeats):
     steps = draw_repeated_batches(240, repeats)
     assert not aggregate_steps(steps, "monitored_mean")[0].all()
+    assert not aggregate_steps(steps, UNDISCOUNTED_RULE)[0].all()
     assert aggregate_steps(steps)[0].all()
+
+
+def test_the_discount_needs_the_bias_test():
+    with pytest.raises(SpecError, match=r"discount_repeats.*detect_bias=true"):
+        byzflow.parse("monitored_mean(discount_repeats=true)", f=1)
 
 
 def test_a_gross_fault_is_excluded_among_repeated_batches():
@@ -145,7 +152,8 @@ def test_an_attacker_that_chooses_the_steps_cannot_delay_its_exclusion(attacker)
 def test_a_state_without_the_columns_of_the_pairs_continues():
     steps = draw_gradients(70, bias=0.4)
     _, state = aggregate_steps(steps[:15])
-    old_state = {HISTORY: PerRow(entry[:-PAIR_SCALARS] for entry in state[HISTORY])}
+    _, old_state = aggregate_steps(steps[:15], UNDISCOUNTED_RULE)
+    assert len(old_state[HISTORY][0]) == len(state[HISTORY][0]) - PAIR_SCALARS
     assert torch.equal(aggregate_steps(steps[15:], state=old_state)[0], aggregate_steps(steps[15:], state=state)[0])
 
 

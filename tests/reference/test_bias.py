@@ -1,4 +1,4 @@
-"""Each step of `monitored_mean(detect_bias=true)` equals its reference."""
+"""Each step of `monitored_mean(detect_bias=true, discount_repeats=true)` equals its reference."""
 
 import numpy as np
 import pytest
@@ -59,9 +59,9 @@ def test_each_step_equals_the_reference(case, n, f, monkeypatch):
     reference, state, was_faulty, excluded = BiasReference(n, f, SIZES), {}, np.zeros(n, bool), []
     for rows in draw_steps(case, n, f):
         arrays = [np.split(row, np.cumsum(SIZES)[:-1]) for row in rows]
-        result = aggregate_round(MonitoredMean(f, detect_bias=True), arrays, extras=state)
+        result = aggregate_round(MonitoredMean(f, detect_bias=True, discount_repeats=True), arrays, extras=state)
         state = result.state
-        test = BiasTest.from_entries(state[HISTORY])
+        test = BiasTest.from_entries(state[HISTORY], discount_repeats=True)
         is_faulty = test.history.excluded_steps > 0
         reference.add_step(rows, np.array(shares), was_faulty, is_faulty)
         was_faulty = is_faulty

@@ -42,7 +42,7 @@ def draw_steps(case, n, steps):
     ],
 )
 def test_each_step_equals_the_reference(case, n, f, votes, steps, detect_bias):
-    rule = MonitoredMean(f, detect_bias=detect_bias)
+    rule = MonitoredMean(f, detect_bias=detect_bias, discount_repeats=detect_bias)
     reference = MonitoredMeanReference(n, f, BiasReference(n, f, [SIZE]) if detect_bias else None)
     state = {}
     for step, rows in enumerate(draw_steps(case, n, steps)):
@@ -55,7 +55,7 @@ def test_each_step_equals_the_reference(case, n, f, votes, steps, detect_bias):
             assert np.allclose(getattr(history, name), getattr(reference, name), 1e-4, 1e-4), (step, name)
         assert history.excluded_steps.tolist() == reference.steps.tolist(), step
         if detect_bias:
-            bias = BiasTest.from_entries(state[HISTORY])
+            bias = BiasTest.from_entries(state[HISTORY], discount_repeats=True)
             for name in ("evidence", "persistence", "pair_squares", "walks"):
                 assert np.allclose(getattr(bias, f"_{name}"), getattr(reference.bias, name), 1e-3, 1e-3), (step, name)
     assert reference.steps.any()

@@ -68,7 +68,7 @@ class AutoChoice:
         is_exchangeable, _ = self._choose_mode()
         if is_exchangeable or not hasattr(aggregator, "exchangeable"):
             return aggregator
-        changes: dict[str, Any] = {"exchangeable": False, "detect_bias": False}
+        changes: dict[str, Any] = {"exchangeable": False, "detect_bias": False, "discount_repeats": False}
         return replace(aggregator, **changes)
 
     def _choose_mode(self) -> tuple[bool, str]:
