@@ -324,10 +324,14 @@ def _compare_claim(claim: float, median_claim: float) -> float:
 def _shift_losses(losses: Sequence[float], spread: float | None) -> tuple[Sequence[float], float | None]:
     """Return losses whose ratios have a meaning, and the recent mean of their median deviation.
 
-    That `spread` is None until a loss is negative, as with Dice. From then on, a median near 0 is chance.
+    That `spread` is None until a third of the losses are negative, as with Dice. From then on, a median near 0 is
+    chance. Fewer negative ones may be false claims, or stand for a missing value.
     """
     finite = [loss for loss in losses if abs(loss) < MAX_MAGNITUDE]
-    if 2 * len(finite) <= len(losses) or (spread is None and min(finite) >= 0):
+    if 2 * len(finite) <= len(losses):
+        return losses, spread
+    negatives = sum(loss < 0 for loss in finite)
+    if spread is None and 3 * negatives < max(len(finite) - 1, 1):
         return losses, spread
     middle = median_low(finite)
     deviation = median(abs(loss - middle) for loss in finite)
