@@ -67,6 +67,7 @@ def compute_median_numbers(last: Tensor, claims: Sequence[Tensor], f: int) -> Te
 
 def restore_equal(result: Array, arrays: Sequence[Array]) -> None:
     """Give `result` the numbers that are equal in all arrays. A pruning mask leaves zeros of both signs."""
+    arrays = [array.resolve_neg() if isinstance(array, Tensor) else np.asarray(array) for array in arrays]
     flat: Any = result.reshape(-1)
     first, second = (arrays[row % len(arrays)].reshape(-1) for row in (0, 1))
     probes = 5 if first.itemsize == 2 else 2  # numbers in half precision are often equal by chance

@@ -102,6 +102,18 @@ def test_the_rule_decides_a_number_in_which_any_one_sender_differs(dtype):
     assert result.tolist() == [3] * 7 + [0]
 
 
+@pytest.mark.filterwarnings("ignore:the matrix subclass")
+@pytest.mark.parametrize("rule", ["auto", "krum"])
+@pytest.mark.parametrize("make_view", [np.matrix, lambda row: torch.tensor(row * -1j).conj().imag])
+def test_a_matrix_or_a_lazily_negated_tensor_ends_no_round(make_view, rule):
+    rows = np.random.default_rng(0).normal(size=(5, 3, 4))
+    rows[:, 0] = 0.1
+    expected = byzflow.RobustServer(rule, f=1).aggregate(dict(enumerate(rows))).value
+    value = byzflow.RobustServer(rule, f=1).aggregate(dict(enumerate(map(make_view, rows)))).value
+    assert np.allclose(value.tolist(), expected)
+    assert value[0].tolist() == [0.1] * 4
+
+
 def test_f_senders_decide_no_number():
     start, models = make_models()
     server = byzflow.RobustServer(f=2)
