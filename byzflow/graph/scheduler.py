@@ -112,7 +112,8 @@ def _compute_ranks(graph: ComputationGraph) -> dict[str, tuple[Rank, Rank]]:
     run_number = next(_run_numbers)
     priorities: dict[str, Rank] = {}
     outputs = set(graph.outputs)
-    pending = [name for name in reversed(depths) if name in outputs]
+    pending = [name for name in depths if name not in outputs]  # a program may have replaced the outputs
+    pending += [name for name in reversed(depths) if name in outputs]
     while pending:
         name = pending.pop()
         if name not in priorities:

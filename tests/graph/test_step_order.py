@@ -146,6 +146,13 @@ def test_independent_steps_start_in_the_order_of_the_graph():
     assert order == list(range(9))
 
 
+def test_a_program_may_choose_other_outputs():
+    builder = GraphBuilder()
+    graph = builder.build(*(builder.node(CallableOp(lambda: 1, on_pool=False), name=name) for name in "ab"))
+    graph.outputs = ("a",)
+    assert run_graph(graph) == {"a": 1}
+
+
 def test_unnamed_nodes_are_numbered_in_linear_time():
     class CountingSet(set):
         lookups = 0
