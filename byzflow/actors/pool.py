@@ -75,6 +75,10 @@ class Worker:
         """Return whether the subtask's affinity is this worker's name or one of its capabilities."""
         return self.offers(subtask.affinity)
 
+    def can_run(self, subtask: SubTask) -> bool:
+        """Return whether the worker may run the subtask. Only with `require` must it match the affinity."""
+        return not subtask.require or self.matches_affinity(subtask)
+
     def offers(self, affinity: str | None) -> bool:
         return affinity in (None, self.name) or affinity in self.capabilities
 
@@ -151,7 +155,7 @@ class _WorkerQueue:
     async def acquire(self, subtask: SubTask) -> Worker:
         """Wait for a worker that may run this subtask, and return it. Raises WorkerDied if there will be none."""
         affinity = subtask.affinity if subtask.require else None
-        fitting = [worker for worker in self._idle if worker.backend is not None and worker.offers(affinity)]
+        fitting = [worker for worker in self._idle if worker.backend is not None and worker.can_run(subtask)]
         if fitting and not self.closed:
             worker = next((idle for idle in fitting if idle.matches_affinity(subtask)), fitting[0])  # longest idle
             self._idle.remove(worker)
@@ -275,6 +279,7 @@ class ActorPool:
         """Tasks that wait for a call without a caller, or for unreachable workers. A shutdown cancels them."""
         self._is_redialing = False
         self._pause_s = MIN_PAUSE_S
+        self._failed_at = 0.0  # the loop's time of the last failed start
         self._shutdown_task: asyncio.Task[None] | None = None
 
     @property
@@ -464,6 +469,7 @@ class ActorPool:
             await worker.start(self.deliver)
         except Exception as error:  # no server yet, or no memory or descriptors left
             worker.start_error = format_error(error)
+            self._failed_at = asyncio.get_running_loop().time()
         else:
             worker.start_error = ""
             worker.restarts += 1
@@ -482,7 +488,7 @@ class ActorPool:
                 workers.remove(worker)
                 self._queue.release(worker)
 
-        await asyncio.sleep(self._pause_s)
+        await asyncio.sleep(self._failed_at + self._pause_s - asyncio.get_running_loop().time())
         await asyncio.gather(*map(restart_and_release, workers), return_exceptions=True)
         self._is_redialing = False
         self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S) if workers else MIN_PAUSE_S

@@ -6,6 +6,7 @@ import asyncio
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
+from functools import cached_property
 from inspect import getattr_static, iscoroutinefunction
 from typing import Any
 
@@ -14,7 +15,6 @@ from byzflow.actors.host import Host, Route
 from byzflow.actors.mailbox import Message
 from byzflow.actors.offers import EXCLUSIVE, Allowlist
 from byzflow.actors.rpc import CALL_KINDS, CANCEL_TIMEOUT_S, MAX_OPEN_REQUESTS, Rpc
-from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import ActorError, WorkerDied, WorkerGone
 from byzflow.transport.link import Link
 
@@ -27,11 +27,16 @@ class LinkBackend(Backend):
         self._running: asyncio.Task[None] | None = None
         self._route: Route | None = None
         self._name = ""
-        self._room = asyncio.Semaphore(MAX_OPEN_REQUESTS)
-        self._classes: dict[int, Any] = {}  # of the objects
 
-    def __setstate__(self, state: Any) -> None:
-        make_setstate(_room=asyncio.Semaphore(MAX_OPEN_REQUESTS), _classes={})(self, state)
+    # A subclass need not call `__init__`, and an old pickle lacks these two.
+    @cached_property
+    def _room(self) -> asyncio.Semaphore:
+        return asyncio.Semaphore(MAX_OPEN_REQUESTS)
+
+    @cached_property
+    def _classes(self) -> dict[int, Any]:
+        """The classes of the worker's objects."""
+        return {}
 
     @abstractmethod
     async def connect(self, name: str) -> Link:

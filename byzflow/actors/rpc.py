@@ -23,6 +23,7 @@ from byzflow.errors import (
     WorkerGone,
     error_from_wire,
     error_to_wire,
+    make_error_portable,
     sanitize_text,
 )
 from byzflow.transport.link import REFUSED, Frame, Link, Unreadable
@@ -206,8 +207,11 @@ class Rpc:
             self._answering.discard(frame.number)
 
     async def _send_answer(self, number: int, outcome: Any, kind: str = ERROR) -> None:
-        is_plain_error = kind == ERROR and not self.link.trusted  # an untrusted end gets no traceback
-        body = error_to_wire(outcome) if is_plain_error else outcome
+        body = outcome
+        if kind == ERROR and not self.link.trusted:  # an untrusted end gets no traceback
+            body = error_to_wire(outcome)
+        elif kind == ERROR and not self.link.uses_pickle_frame:
+            body = make_error_portable(outcome)
         if number in self._handler_tasks:
             self._answering.add(number)
         with suppress(LinkClosed):

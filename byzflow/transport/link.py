@@ -36,6 +36,8 @@ class Link(ABC):
 
     trusted: ClassVar[bool] = False
     """Whether the other end belongs to the same owner. Only then may values be any objects, functions included."""
+    uses_pickle_frame: ClassVar[bool] = False
+    """Whether it can send any error. If not, one that cannot be copied is sent as its type's name and its message."""
     peer: str = ""
     """The name of the other end, as the connection itself proves it."""
 

@@ -35,6 +35,7 @@ class ProcessLink(Link):
     """One end of the link. Large buffers are copied once, into shared memory, where the receiver uses them."""
 
     trusted = True
+    uses_pickle_frame = True
 
     def __init__(self, control: socket.socket, peer: str) -> None:
         """`control` is a SOCK_SEQPACKET socket, whose messages are whole frames. Needs a running event loop."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import copyreg
 import io
 import pickle
 import sys
@@ -19,6 +20,7 @@ import torch
 
 from byzflow.common.devices import list_gpus
 from byzflow.common.numerics import view_as_bytes
+from byzflow.common.old_pickles import set_attributes
 from byzflow.errors import ArgumentError, RemoteError, error_from_wire, error_to_wire, format_error
 from byzflow.transport.link import Frame, Unreadable
 
@@ -74,12 +76,29 @@ class _Pickler(_CodePickler):
 
 
 class _ErrorPickler(_Pickler):
-    def __init__(self, *args: Any, seen: set[int] | None = None, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, seen: set[int], **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._seen = seen or set()  # the ids of errors, whose causes may form a circle
+        self._seen = seen  # the ids of errors, whose causes may form a circle
 
     def reducer_override(self, value: Any) -> Any:
         return _reduce_error(value, self._seen) if isinstance(value, BaseException) else super().reducer_override(value)
+
+
+class _PackedError:
+    """Is unpickled as the error, or by its type's name and its message if only the sender can build its class."""
+
+    def __init__(self, error: BaseException, seen: set[int]) -> None:
+        self._parts = _try_pickle(error, partial(_ErrorPickler, seen=seen)), error_to_wire(error)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _unpack_error, self._parts
+
+
+def _unpack_error(pickled: bytes, summary: list[str]) -> Any:
+    try:
+        return pickle.loads(pickled)
+    except Exception:
+        return error_from_wire(summary)
 
 
 def _reduce_error(error: BaseException, seen: set[int]) -> tuple[Any, ...]:
@@ -90,9 +109,13 @@ def _reduce_error(error: BaseException, seen: set[int]) -> tuple[Any, ...]:
         if isinstance(error, BaseExceptionGroup) or _try_pickle(error):
             twin = copy.copy(error)
     if twin is not None and error_to_wire(twin) == summary:  # a constructor may reword its message again
-        function, arguments, state = (*error.__reduce_ex__(5), None)[:3]
+        registered = copyreg.dispatch_table.get(type(error))
+        reduced = error.__reduce_ex__(5) if registered is None else registered(error)
+        function, arguments, state = (*reduced, None)[:3]
     else:
         attributes = {name: value for name, value in vars(error).items() if _try_pickle(value)}
+        if isinstance(error, OSError) and error.errno is not None:
+            attributes["errno"] = error.errno
         args = error.args if _try_pickle(error.args) else summary[1:]
         message = summary[1] if twin is None else None
         function, arguments, state = _rebuild_error, (type(error), args, attributes, message), None
@@ -100,8 +123,7 @@ def _reduce_error(error: BaseException, seen: set[int]) -> tuple[Any, ...]:
     link = "__cause__" if error.__suppress_context__ else "__context__"
     earlier = None if id(error) in seen else getattr(error, link)
     seen.add(id(error))
-    pickler = partial(_ErrorPickler, seen=seen)
-    chain = None if earlier is None else (link, _try_pickle(earlier, pickler), error_to_wire(earlier))
+    chain = None if earlier is None else (link, _PackedError(earlier, seen))
     return function, arguments, (state, frames, chain), None, None, _restore_error
 
 
@@ -121,7 +143,7 @@ def _rebuild_error(cls: Any, args: Sequence[Any], attributes: dict[str, Any], me
         cls = type(cls.__name__, (cls, RemoteError), members)
     error = builtin.__new__(cls, *args)
     builtin.__init__(error, *args)
-    vars(error).update(attributes)
+    set_attributes(error, attributes)
     return error
 
 
@@ -130,11 +152,7 @@ def _restore_error(error: BaseException, parts: tuple[Any, ...]) -> None:
     if state:
         error.__setstate__(state)
     if chain is not None:
-        link, pickled, summary = chain
-        try:
-            object.__setattr__(error, link, pickle.loads(pickled))
-        except Exception:  # only the worker has its class
-            object.__setattr__(error, link, error_from_wire(summary))
+        object.__setattr__(error, *chain)
     template = (lambda: (yield)).__code__  # a generator has a frame without running
     for file, function, line in reversed(frames):
         code = template.replace(co_filename=file, co_name=function, co_firstlineno=line or 0)
@@ -169,9 +187,10 @@ def pickle_frame(frame: Frame) -> tuple[bytes, list[memoryview]]:
     label = pickle.dumps((frame.kind, frame.number))
     stream = io.BytesIO()
     stream.write(bytes([len(label)]) + label)
-    pickler = _ErrorPickler if frame.kind == "error" else _Pickler
+    is_raised = frame.kind == "error" and isinstance(frame.body, BaseException)
     try:
-        pickler(stream, protocol=5, buffer_callback=is_in_band).dump(frame.body)
+        body = _PackedError(frame.body, set()) if is_raised else frame.body
+        _Pickler(stream, protocol=5, buffer_callback=is_in_band).dump(body)
     except (Exception, SystemExit) as error:  # an object's own __reduce__ may raise anything
         raise ArgumentError(f"this cannot be sent to another process: {format_error(error)}") from None
     return stream.getvalue(), buffers

@@ -24,6 +24,7 @@ MAX_QUEUED_FRAMES = 8  # then this end stops reading
 
 class StreamLink(Link, asyncio.BufferedProtocol):
     trusted = True
+    uses_pickle_frame = True
 
     def __init__(self, peer: str) -> None:
         super().__init__()

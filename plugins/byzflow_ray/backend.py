@@ -204,6 +204,7 @@ class RayLink(Link):
     """The owner's end of the link. Arrays travel as numpy arrays, which Ray shares between processes of one machine."""
 
     trusted = True
+    uses_pickle_frame = True
 
     def __init__(self, actor: Any, peer: str) -> None:
         super().__init__()

@@ -109,6 +109,23 @@ def test_later_calls_dial_again_with_growing_pauses(options):
     run_in_virtual_time(main())
 
 
+def test_the_time_between_two_calls_counts_as_the_pause():
+    async def main():
+        site = Site()
+        loop = asyncio.get_running_loop()
+        async with ActorPool(ActorPoolConfig(site.make_backend)) as pool:
+            site.is_up = False
+            await time_out(pool)
+            for _ in range(7):
+                await asyncio.sleep(10)
+                start = loop.time()
+                with pytest.raises(WorkerDied, match="the site is down"):
+                    await pool.run_subtask(SubTask(succeed))
+                assert loop.time() - start < 0.1
+
+    run_in_virtual_time(main())
+
+
 def test_an_unreachable_worker_delays_neither_other_calls_nor_the_shutdown():
     async def main():
         site = Site()

@@ -50,6 +50,30 @@ def test_contract(check: Any) -> None:
     asyncio.run(_run_check(check, MemoryLinkBackend, {}))
 
 
+class SiteError(Exception):
+    def __init__(self, site: str, code: int) -> None:
+        super().__init__(f"{site} {code}")
+
+
+def test_an_own_backend_needs_no_call_of_init_and_its_link_no_pickle_frame() -> None:
+    class OwnBackend(MemoryLinkBackend):
+        def __init__(self) -> None:
+            self.queue = "default"
+
+    def fail() -> None:
+        raise SiteError("north", 7)
+
+    async def main() -> None:
+        worker = OwnBackend()
+        await worker.start("w")
+        with pytest.raises(RemoteError, match="SiteError: north 7"):
+            await worker.call(fail)
+        await worker.close()
+        await worker.serving
+
+    asyncio.run(main())
+
+
 def test_waiting_requests_raise_when_the_link_ends() -> None:
     async def main() -> None:
         worker = MemoryLinkBackend()

@@ -1,6 +1,7 @@
 """An error of a worker says where it happened."""
 
 import asyncio
+import copyreg
 import json
 import os
 import pickle
@@ -86,6 +87,21 @@ class Frozen(Exception):
     code: int
 
 
+class DiskFull(OSError):
+    def __init__(self, path):
+        super().__init__(f"no room for {path}")
+        self.errno = 28
+
+
+class Registered(Exception):
+    def __init__(self, name, code):
+        super().__init__(f"{name} has used {code}")
+        self.name, self.code = name, code
+
+
+copyreg.pickle(Registered, lambda error: (Registered, (error.name, error.code)))
+
+
 def send_error(error):
     return unpickle_frame(*pickle_frame(Frame("error", 1, error))).body
 
@@ -97,6 +113,8 @@ def send_error(error):
         TwoArguments(1, 2),
         DescribesItsLock(1, 2),
         Frozen(3),
+        DiskFull("a.csv"),
+        Registered("north", 7),
         ValueError(threading.Lock()),
         FileNotFoundError(2, "no such file", "a.csv"),
         ImportError("no module", name="a"),
@@ -113,11 +131,11 @@ def test_errors_keep_their_type_message_and_attributes(error):
     copy = send_error(error)
     assert isinstance(copy, type(error))
     assert (type(copy).__name__, str(copy)) == (type(error).__name__, str(error))
-    for name in ("name", "code", "filename", "returncode", "needed"):
+    for name in ("name", "code", "errno", "filename", "returncode", "needed"):
         assert getattr(copy, name, None) == getattr(error, name, None)
 
 
-def test_a_circle_of_causes_and_a_cause_of_an_unknown_class_cost_no_error(tmp_path, monkeypatch):
+def test_a_circle_of_causes_and_an_unknown_class_cost_no_error(tmp_path, monkeypatch):
     first, second = ValueError("first"), KeyError("second")
     first.__cause__, second.__cause__ = second, first
     assert type(send_error(first).__cause__) is KeyError
@@ -126,9 +144,10 @@ def test_a_circle_of_causes_and_a_cause_of_an_unknown_class_cost_no_error(tmp_pa
         patch.syspath_prepend(tmp_path)
         first.__cause__ = import_module("only_on_worker").Hidden("deep")
         pickled = pickle_frame(Frame("error", 1, first))
+        pickled_alone = pickle_frame(Frame("error", 1, first.__cause__))
     del sys.modules["only_on_worker"]
-    cause = unpickle_frame(*pickled).body.__cause__
-    assert (type(cause), str(cause)) == (RemoteError, "Hidden: deep")
+    for error in (unpickle_frame(*pickled).body.__cause__, unpickle_frame(*pickled_alone).body):
+        assert (type(error), str(error)) == (RemoteError, "Hidden: deep")
 
 
 def test_an_error_without_a_usable_constructor_is_a_remote_error_and_can_be_pickled():

@@ -144,7 +144,7 @@ def test_an_empty_graph_builder_of_an_earlier_release_names_its_nodes():
 def test_an_unstarted_backend_of_an_earlier_release_runs_a_call():
     state = {"_rpc": None, "_running": None, "_route": None, "_name": "", "threads": 1, "_process": None, "_pid": None}
     backend = object.__new__(ProcessBackend)
-    backend.__setstate__(state)
+    vars(backend).update(state)
 
     async def call_worker():
         await backend.start("worker")

@@ -158,7 +158,7 @@ class Robust(ForwardedAttributes, Strategy):
         without a cap. With either, a lie buys weight, so use them only against faults.
     examples_cap : weight updates by the self-reported numbers of examples, each capped at this value (> 0), and further
         until f clients weigh less than half. Only for aggregators that accept `sample_weights`; "krum" does not.
-    exclude_nodes : ids of nodes that get no messages. They stay connected and count as missing, and f stays the same.
+    exclude_nodes : ids of nodes that get no messages. They stay connected and count as missing, and a given f holds.
         A listed node that has left is retired: it no longer counts as a member, from which f may be computed.
         To readmit one, resume the run without its id.
     trusted_nodes : with "auto", ids of nodes that you have checked. Their updates are never clipped, lowered, excluded
