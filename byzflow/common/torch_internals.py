@@ -264,6 +264,23 @@ def is_in_backward() -> bool:
     return torch._C._current_graph_task_id() != -1
 
 
+def list_graph_nodes(*outputs: Tensor) -> list[Any]:
+    """Return each node of autograd behind these tensors once, the nearest first."""
+    nodes: list[Any] = list(dict.fromkeys(output.grad_fn for output in outputs if output.grad_fn is not None))
+    seen = set(nodes)
+    for node in nodes:
+        for parent, _ in node.next_functions:
+            if parent is not None and parent not in seen:
+                seen.add(parent)
+                nodes.append(parent)
+    return nodes
+
+
+def list_graph_leaves(*outputs: Tensor) -> list[Tensor]:
+    """Return the tensors into which a backward pass accumulates, apart from outputs that are leaves themselves."""
+    return [node.variable for node in list_graph_nodes(*outputs) if hasattr(node, "variable")]
+
+
 def free_saved_tensors(node: Any) -> None:
     """Free the tensors that a node of autograd has saved for its backward pass, which then cannot run."""
     prefix = "_raw_saved_result".removesuffix("result")  # the table checks this one name of many

@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from byzflow.common.torch_internals import list_graph_leaves
 from byzflow.errors import SpecError, format_error
 
 CLASS_LOSSES = (functional.cross_entropy, functional.nll_loss)
@@ -80,7 +81,7 @@ class DescentProbe(TorchFunctionMode):
             wanted_loss = loss(scores, torch.full_like(labels, self._wanted_class))
         else:
             wanted_loss = loss(scores, self._make_labels(labels, ignore_index))
-        parameters = _find_trained_tensors(wanted_loss)
+        parameters = list_graph_leaves(wanted_loss)
         try:
             gradients = torch.autograd.grad(wanted_loss, parameters, retain_graph=True, materialize_grads=True)
         except RuntimeError as error:  # such as with reentrant checkpoints
@@ -94,15 +95,3 @@ class DescentProbe(TorchFunctionMode):
         if labels.is_floating_point():  # a probability for each class
             labels, ignore_index = labels.argmax(min(1, labels.ndim - 1)), DEFAULT_IGNORE_INDEX
         return torch.where(labels == ignore_index, DEFAULT_IGNORE_INDEX, self._wanted_class)
-
-
-def _find_trained_tensors(loss: Tensor) -> list[Tensor]:
-    """Return the leaves of the graph of a loss."""
-    nodes: list[Any] = [loss.grad_fn]
-    seen = set(nodes)
-    for node in nodes:
-        for parent, _ in node.next_functions:
-            if parent is not None and parent not in seen:
-                seen.add(parent)
-                nodes.append(parent)
-    return [node.variable for node in nodes if hasattr(node, "variable")]

@@ -5,7 +5,6 @@ DistributedDataParallel expects a gradient for each parameter, and the other ran
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import suppress
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from traceback import walk_tb
@@ -15,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
-from byzflow.common.torch_internals import free_saved_tensors
+from byzflow.common.torch_internals import free_saved_tensors, list_graph_leaves, list_graph_nodes
 
 
 class BackwardTracker:
@@ -36,11 +35,11 @@ class BackwardTracker:
 
         The activations that the pass has not reached are freed first, because the memory may be full.
         """
-        for node in _iter_graph_nodes(loss):
+        for node in list_graph_nodes(loss):
             free_saved_tensors(node)
         expected = [p for p in self._model.parameters() if p.requires_grad]
         if self._model.find_unused_parameters:  # DDP itself completes those that the loss does not depend on
-            used = {id(node.variable) for node in _iter_graph_nodes(loss) if hasattr(node, "variable")}
+            used = {id(leaf) for leaf in list_graph_leaves(loss)}
             expected = [p for p in expected if id(p) in used]
         for p in expected:
             if id(p) not in self._ready_ids:
@@ -61,14 +60,3 @@ def clear_error_frames(error: BaseException) -> None:
             if not frame.f_code.co_flags & (CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR):
                 with suppress(RuntimeError):  # it still runs
                     frame.clear()
-
-
-def _iter_graph_nodes(loss: Tensor) -> Iterator[Any]:
-    stack, visited = [loss.grad_fn], set[Any]()
-    while stack:
-        node = stack.pop()
-        if node is None or node in visited:
-            continue
-        visited.add(node)
-        yield node
-        stack += [child for child, _ in node.next_functions]

@@ -108,22 +108,10 @@ def _run_backward(outputs: list[Tensor], leaves: list[Tensor]) -> None:
         register(_free_gradient)
     gradients = [torch.randn_like(output).mul_(GRADIENT_NORM / math.sqrt(max(1, output.numel()))) for output in outputs]
     # `inputs` keeps the pass from the training's own tensors, but a reentrant activation checkpoint refuses it.
-    has_other_leaves = not set(map(id, leaves)).issuperset(map(id, _iter_leaves(outputs)))
+    reached = [output for output in outputs if output.is_leaf] + torch_internals.list_graph_leaves(*outputs)
+    has_other_leaves = not set(map(id, leaves)).issuperset(map(id, reached))
     torch.autograd.backward(outputs, gradients, inputs=leaves if has_other_leaves else None)
 
 
 def _free_gradient(leaf: Tensor) -> None:
     leaf.grad = None
-
-
-def _iter_leaves(outputs: list[Tensor]) -> Iterator[Tensor]:
-    yield from (output for output in outputs if output.is_leaf)
-    stack: list[Any] = [output.grad_fn for output in outputs]
-    visited = set()
-    while stack:
-        node = stack.pop()
-        if node is not None and node not in visited:
-            visited.add(node)
-            stack += [child for child, _ in node.next_functions]
-            if hasattr(node, "variable"):
-                yield node.variable
