@@ -39,16 +39,7 @@ def _parse_sizes(text: str) -> dict[int, float] | str:
     """Return the sizes of a text such as "4711:20000, 815:600". Raises SpecError."""
     if text in SIZES_BY_NAME:
         return text
-    pairs = [pair.partition(":") for pair in text.split(",")]
-    try:
-        sizes = {int(node): float(size) for node, _, size in pairs}
-    except ValueError:
-        raise SpecError(
-            f'run-config: robust-sizes must be "NODE_ID:SIZE, ...", "latest" or "reported", got {text!r:.80}'
-        ) from None
-    if len(sizes) < len(pairs):
-        raise SpecError(f"run-config: robust-sizes names a node twice, got {text!r:.80}")
-    return sizes
+    return _parse_by_node("robust-sizes", text, float, '"NODE_ID:SIZE, ...", "latest" or "reported"')
 
 
 def _parse_node_ids(key: str, text: str) -> list[int]:
@@ -61,14 +52,18 @@ def _parse_node_ids(key: str, text: str) -> list[int]:
 
 def _parse_names(text: str) -> dict[int, str]:
     """Return the names of a text such as "4711:Leeds, 815:York". Raises SpecError."""
+    return _parse_by_node("robust-node-names", text, str.strip, '"NODE_ID:NAME, ..."')
+
+
+def _parse_by_node(key: str, text: str, convert: Callable[[str], Any], form: str) -> dict[int, Any]:
     pairs = [pair.partition(":") for pair in text.split(",")]
     try:
-        names = {int(node): name.strip() for node, _, name in pairs}
+        values = {int(node): convert(value) for node, _, value in pairs}
     except ValueError:
-        raise SpecError(f'run-config: robust-node-names must be "NODE_ID:NAME, ...", got {text!r:.80}') from None
-    if len(names) < len(pairs):
-        raise SpecError(f"run-config: robust-node-names names a node twice, got {text!r:.80}")
-    return names
+        raise SpecError(f"run-config: {key} must be {form}, got {text!r:.80}") from None
+    if len(values) < len(pairs):
+        raise SpecError(f"run-config: {key} names a node twice, got {text!r:.80}")
+    return values
 
 
 def _parse_hung_timeouts(text: str) -> int | None:
