@@ -160,14 +160,11 @@ def count_rounds(state: Mapping[Any, Any]) -> int:
     return max((int(entry["rounds"]) for _, entry in _iterate_senders(state, None)), default=0)
 
 
-def choose_coordinates(size: int, number: int = 0) -> slice:
-    """Return sample `number`: coordinates at equal distances. A run keeps the first, so that its rounds add up.
-
-    The slice picks at most SAMPLE_COORDINATES of `size` coordinates. `number` shifts its start.
-    """
+def choose_coordinates(size: int) -> slice:
+    """Return at most SAMPLE_COORDINATES at equal distances. All rounds use the same, so that they add up."""
     stride = -(-size // SAMPLE_COORDINATES)  # rounded up
     stride |= 1  # odd, to vary the column of a matrix
-    return slice(number % stride, size, stride)
+    return slice(0, size, stride)
 
 
 def judge_updates(

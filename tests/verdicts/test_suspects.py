@@ -196,7 +196,8 @@ def test_any_rows_without_nan_leave_a_finite_state(rows, claims):
 
 
 @pytest.mark.parametrize("size", [1, 2048, 2049, 10_000])
-def test_the_samples_together_cover_all_coordinates(size):
-    samples = [range(size)[choose_coordinates(size, round)] for round in range(5)]
-    assert set().union(*samples) == set(range(size))
-    assert all(0 < len(sample) <= 2048 for sample in samples)
+def test_the_sample_is_small_and_spans_all_coordinates(size):
+    sample = range(size)[choose_coordinates(size)]
+    assert len(sample) <= 2048
+    assert sample[0] == 0
+    assert sample[-1] >= size - 5

@@ -6,7 +6,7 @@ A worker sends its buffers just before its update, so the server never waits for
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import torch
@@ -24,7 +24,6 @@ BUFFERS = "buffers"
 PREFIX = "buffer/"
 """Before the name of a buffer in a state."""
 FRAME_RESERVE_BYTES = 512
-Arrays = Mapping[str, Tensor]
 
 
 class SharedBuffers:
