@@ -18,7 +18,7 @@ import click
 
 from byzflow import __version__
 from byzflow.cli.deprecated import refuse_removed_command
-from byzflow.cli.stdout import divert_exit_output
+from byzflow.cli.stdout import divert_exit_output, keep_script_output
 from byzflow.common.terminal import CleanStream
 from byzflow.errors import BrokenPlugin, ByzflowError, format_error, sanitize_line, suggest_names
 
@@ -178,6 +178,7 @@ def main() -> None:
             stream.reconfigure(encoding=None if stream.isatty() else "utf-8", errors="replace")
     if "" not in sys.path:
         sys.path.append("")  # a file may name the user's own modules; the last place, so that they hide no library
+    keep_script_output()
     try:
         sys.exit(group.main(prog_name="byzflow", standalone_mode=False))
     except click.Abort:

@@ -19,6 +19,7 @@ Command = Callable[..., Any]
 STDOUT_FD, STDERR_FD = 1, 2
 COMMAND_FILES = "byzflow", "byzflow/__main__.py", "byzflow.exe/__main__.py"
 _reserved_streams: list[Any] = []
+_exit_descriptors: list[int] = []  # the first one is the original standard output
 _has_diverted = False
 
 
@@ -62,9 +63,22 @@ def print_result(result: str | bytes, nl: bool = True) -> None:
 
 def divert_exit_output() -> None:
     """Keep exit handlers, and the buffers of C libraries, from appending to the data that the command has printed."""
+    if _has_diverted:
+        atexit.register(_switch_stdout, STDERR_FD)  # the last handler runs first
+
+
+def keep_script_output() -> None:
+    """Let the exit handlers that a script has registered before it calls `main` write to standard output."""
     program = Path(getattr(sys.modules["__main__"], "__file__", None) or "")
-    if _has_diverted and any(map(program.match, COMMAND_FILES)):  # a script that calls `main` may print more
-        atexit.register(os.dup2, STDERR_FD, STDOUT_FD)  # the last handler runs first
+    if not any(map(program.match, COMMAND_FILES)):
+        atexit.register(lambda: _exit_descriptors and _switch_stdout(_exit_descriptors[0]))
+
+
+def _switch_stdout(descriptor: int) -> None:
+    with suppress(OSError, ValueError):  # the stream may be closed
+        sys.stdout.flush()
+    _exit_descriptors.append(os.dup(STDOUT_FD))
+    os.dup2(descriptor, STDOUT_FD)
 
 
 def _has_descriptors() -> bool:

@@ -1,7 +1,6 @@
 """A command that prints data prints nothing else, in whichever way a plugin writes to standard output."""
 
 import json
-from pathlib import Path
 
 import pytest
 
@@ -72,9 +71,12 @@ def test_a_sweep_and_its_report_print_only_their_data(tmp_path):
     assert "noise" not in run_beside_plugin(tmp_path, "report sweep.toml --format bib")
 
 
-def test_a_script_keeps_its_output_after_a_command():
+def test_a_script_keeps_its_output_after_a_command_and_gets_none_of_a_plugin(tmp_path):
+    install_plugin(tmp_path, "acme-rules", PLUGIN)
     script = (
         "import atexit, byzflow.cli\natexit.register(print, 'last')\ntry: byzflow.cli.main()\nfinally: print('own')"
     )
-    result = run_command(preloaded_python(), "-c", script, "list", "keys", "--json", path=Path())
+    result = run_command(preloaded_python(), "-c", script, "list", "--json", path=tmp_path)
+    assert "noise of print" not in result.stdout
+    assert "noise of print" in result.stderr
     assert result.stdout.split()[-2:] == ["own", "last"]
