@@ -2,7 +2,9 @@
 
 import lightning.pytorch as pl
 import pytest
+import torch
 
+import byzflow
 from byzflow_lightning import VirtualWorkers
 from byzflow_lightning.reducer.exchange.rank_history import list_excluded_rows
 from tests.lightning import changing_jobs
@@ -71,12 +73,27 @@ class Workers(NoiseModule):
         return self.net(seed) * (1 if worker else -1)
 
 
+class DropsFirstSum(byzflow.Mixing):
+    name = "drops_first_sum"
+    sums = byzflow.sender_state(vector=True)
+    is_excluded = byzflow.sender_state()
+
+    def weights(self, gram, state):
+        state.sums = state.sums + gram.coordinates(torch.arange(gram.d))
+        state.is_excluded[0] = 1
+        return gram.mean_of(torch.arange(1, gram.n))
+
+    def explain_exclusion(self, state):
+        return "it is the first" if state.is_excluded else None
+
+
 @pytest.mark.medium
 @pytest.mark.filterwarnings("ignore")
-def test_the_exclusion_of_a_virtual_worker_outlives_unfreezing():
+@pytest.mark.parametrize("aggregator", ["auto", DropsFirstSum()], ids=["auto", "a vector for each worker"])
+def test_the_exclusion_of_a_virtual_worker_outlives_unfreezing(aggregator):
     def split_batch(batch, n):
         return [(n * int(batch) + worker, worker) for worker in range(n)]
 
-    workers = VirtualWorkers(4, 1, aggregator="auto", momentum=0, split=split_batch)
+    workers = VirtualWorkers(4, 1, aggregator=aggregator, momentum=0, split=split_batch)
     pl.Trainer(accelerator="cpu", max_steps=32, callbacks=[workers], **QUIET_OPTIONS).fit(Workers())
     assert list(list_excluded_rows(workers.aggregator, workers.aggregation.state)) == [0]

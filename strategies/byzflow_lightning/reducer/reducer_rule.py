@@ -129,6 +129,8 @@ class ReducerRule:
 
     def inherit_exclusions(self, group: Any, state: Mapping[str, Any] | None) -> Mapping[str, Any]:
         """Return the state of a gradient. That of a new optimizer or an unfrozen module has the latest exclusions."""
+        if not declares_history(self.aggregator):  # a plugin's states are separate
+            return state or {}
         return state or keep_exclusions(self.aggregator, self.latest_states.get(group, {}))
 
     def aggregate_rows(

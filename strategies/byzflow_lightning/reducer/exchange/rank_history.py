@@ -33,7 +33,10 @@ def keep_exclusions(aggregator: Operator, state: Mapping[str, Any]) -> dict[str,
     if not state or not list_excluded_rows(aggregator, state):
         return {}
     undeclared = list_undeclared_keys(aggregator, state)
-    return {name: value for name, value in state.items() if name not in undeclared}
+    kept = {name: value for name, value in state.items() if name not in undeclared}
+    numbers = {name for name, part in get_sender_state(aggregator).items() if not part.is_vector}
+    may_hold_coordinates = bool(kept.keys() - numbers - {HISTORY})  # as a plugin's vector for each rank does
+    return {} if may_hold_coordinates else kept
 
 
 def create_fresh_entry(aggregator: Operator, name: str, entries: list[Any]) -> torch.Tensor | None:
