@@ -10,7 +10,6 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
-from functools import partial
 from logging import getLogger
 from pathlib import Path
 from typing import Any
@@ -35,11 +34,11 @@ MODEL_SUFFIXES = (
 )  # fmt: skip
 
 
-def _parse_sizes(text: str) -> dict[int, float] | str:
+def _parse_sizes(key: str, text: str) -> dict[int, float] | str:
     """Return the sizes of a text such as "4711:20000, 815:600". Raises SpecError."""
     if text in SIZES_BY_NAME:
         return text
-    return _parse_by_node("robust-sizes", text, float, '"NODE_ID:SIZE, ...", "latest" or "reported"')
+    return _parse_by_node(key, text, float, '"NODE_ID:SIZE, ...", "latest" or "reported"')
 
 
 def _parse_node_ids(key: str, text: str) -> list[int]:
@@ -50,9 +49,9 @@ def _parse_node_ids(key: str, text: str) -> list[int]:
         raise SpecError(f'run-config: {key} must be "NODE_ID, NODE_ID", got {text!r:.80}') from None
 
 
-def _parse_names(text: str) -> dict[int, str]:
+def _parse_names(key: str, text: str) -> dict[int, str]:
     """Return the names of a text such as "4711:Leeds, 815:York". Raises SpecError."""
-    return _parse_by_node("robust-node-names", text, str.strip, '"NODE_ID:NAME, ..."')
+    return _parse_by_node(key, text, str.strip, '"NODE_ID:NAME, ..."')
 
 
 def _parse_by_node(key: str, text: str, convert: Callable[[str], Any], form: str) -> dict[int, Any]:
@@ -66,14 +65,12 @@ def _parse_by_node(key: str, text: str, convert: Callable[[str], Any], form: str
     return values
 
 
-def _parse_hung_timeouts(text: str) -> int | None:
+def _parse_hung_timeouts(key: str, text: str) -> int | None:
     """Return the number in a text, or None for "none". Raises SpecError."""
     if text.lower() == "none":
         return None
     if not text.isdecimal() or int(text) < 1:
-        raise SpecError(
-            f'run-config: robust-hung-timeouts must be at least 1, or "none" to always wait, got {text:.80}'
-        )
+        raise SpecError(f'run-config: {key} must be at least 1, or "none" to always wait, got {text:.80}')
     return int(text)
 
 
@@ -82,6 +79,7 @@ class Option:
     """An argument of `Robust` in a run-config. Without `kinds`, the types of its value, only Python can pass it.
 
     `has_bare_key` is set if the key also works without the prefix. With `empty_is_unset`, "" and 0 leave the default.
+    `parse` gets the key and the value as a text.
     """
 
     argument: str
@@ -89,7 +87,7 @@ class Option:
     description: str = ""
     has_bare_key: bool = False
     empty_is_unset: bool = True
-    parse: Callable[[str], Any] | None = None
+    parse: Callable[[str, str], Any] | None = None
 
     @property
     def bare_key(self) -> str:
@@ -123,12 +121,7 @@ OPTIONS = (
     ),
     Option("per_layer", (bool,), "`true` aggregates each array separately", has_bare_key=True, empty_is_unset=False),
     Option("server_loss"),
-    Option(
-        "client_loss_nodes",
-        (str, int),
-        'node ids of a `ClientLoss`, as `"4711, 815"`',
-        parse=partial(_parse_node_ids, "robust-client-loss-nodes"),
-    ),
+    Option("client_loss_nodes", (str, int), 'node ids of a `ClientLoss`, as `"4711, 815"`', parse=_parse_node_ids),
     Option("client_loss_metric", (str,), "the name of their loss"),
     Option("max_validated", (int,), "updates that `server_loss` measures in a round, in turns"),
     Option("server_update"),
@@ -140,17 +133,12 @@ OPTIONS = (
         parse=_parse_sizes,
     ),
     Option("examples_cap", (int, float), "weights clients by their reported sizes, up to this", has_bare_key=True),
-    Option(
-        "exclude_nodes",
-        (str, int),
-        'node ids that get no messages, as `"4711, 815"`',
-        parse=partial(_parse_node_ids, "robust-exclude-nodes"),
-    ),
+    Option("exclude_nodes", (str, int), 'node ids that get no messages, as `"4711, 815"`', parse=_parse_node_ids),
     Option(
         "trusted_nodes",
         (str, int),
         "node ids that are never clipped or excluded, in the same form",
-        parse=partial(_parse_node_ids, "robust-trusted-nodes"),
+        parse=_parse_node_ids,
     ),
     Option("exclude_after", (int,), "malformed replies after which a client is excluded", has_bare_key=True),
     Option(
@@ -220,7 +208,7 @@ def read_options(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
             continue
         if value == "" and int in option.kinds:  # 0 is a value of such an option
             continue
-        options[option.argument] = value if option.parse is None else option.parse(str(value))
+        options[option.argument] = value if option.parse is None else option.parse(keys[0], str(value))
     metric = options.pop("client_loss_metric", "")
     if "client_loss_nodes" in options:
         options["server_loss"] = ClientLoss(options.pop("client_loss_nodes"), metric or ClientLoss.metric)
