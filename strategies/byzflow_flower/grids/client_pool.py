@@ -53,15 +53,13 @@ class ClientPool:
         self, messages: Sequence[Message], contexts: dict[int, Context], timeout: float | None
     ) -> dict[int, Message]:
         """Return the replies by the position of their message, and update `contexts`. `timeout` is for each client."""
-        replies: dict[int, Message] = {}
         with self._lock:
             try:
                 dispatcher = self._dispatcher or self._start()
-                dispatcher.loop.run(dispatcher.run_clients(messages, contexts, timeout, replies.__setitem__))
+                return dispatcher.loop.run(dispatcher.run_clients(messages, contexts, timeout))
             except BaseException:
                 self.close()
                 raise
-        return replies
 
     def close(self) -> None:
         """Stop the workers, without waiting for their clients."""
@@ -104,12 +102,9 @@ class _Dispatcher:
         await self._run_for_each_worker(self._load_apps)
 
     async def run_clients(
-        self,
-        messages: Sequence[Message],
-        contexts: dict[int, Context],
-        timeout: float | None,
-        on_reply: Callable[[int, Message], None],
-    ) -> None:
+        self, messages: Sequence[Message], contexts: dict[int, Context], timeout: float | None
+    ) -> dict[int, Message]:
+        replies: dict[int, Message] = {}
         positions_by_node = defaultdict(list)
         for position, message in enumerate(messages):
             positions_by_node[message.metadata.dst_node_id].append(position)
@@ -120,10 +115,10 @@ class _Dispatcher:
                 for position in positions:  # in order, because each needs the context that the one before left
                     result = await self._run_client(worker, messages[position], contexts[node], timeout)
                     if result is not None:
-                        reply, contexts[node] = result
-                        on_reply(position, reply)
+                        replies[position], contexts[node] = result
 
         await self._run_for_each_worker(serve_nodes)
+        return replies
 
     async def _run_for_each_worker(self, work: Callable[[Worker], Awaitable[object]]) -> None:
         """Raise an error or a cancellation at once. `close` ends the calls; cancelling would wait for them."""

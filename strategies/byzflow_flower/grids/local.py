@@ -156,8 +156,9 @@ class LocalGrid(Grid):
         sent = {}
         for message in messages:
             message_id = self._assign_message_id(message)
+            node = message.metadata.dst_node_id
             started = time.monotonic()
-            reply = self._run_client(message.metadata.dst_node_id, message)
+            reply, self.contexts[node] = call_client(self._apps[node], message, self.contexts[node])
             if timeout is None or time.monotonic() - started <= timeout:
                 self._replies[message_id] = reply
             sent[message_id] = message
@@ -206,10 +207,6 @@ class LocalGrid(Grid):
 
     def __exit__(self, *exc_info: object) -> None:
         self.close()
-
-    def _run_client(self, node: int, message: Message) -> Message:
-        reply, self.contexts[node] = call_client(self._apps[node], message, self.contexts[node])
-        return reply
 
 
 def list_pulled_ids(message_ids: Iterable[str] | None, reply_to_message_ids: Iterable[str] | None) -> list[str] | None:
