@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import copy
-from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from statistics import mode
 from typing import Any, Literal
 
 import numpy as np
@@ -281,9 +281,7 @@ def _find_usual_record_names(replies: Sequence[Reply]) -> tuple[str, str]:
     """Return the names that most replies give their record of arrays and that of metrics."""
     if not replies:
         return "arrays", "metrics"
-    counts = Counter((reply.arrays_name, reply.metrics_name) for reply in replies)
-    names, _ = counts.most_common(1)[0]
-    return names
+    return mode((reply.arrays_name, reply.metrics_name) for reply in replies)
 
 
 def _format_names(keys: Sequence[Any]) -> str:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from logging import getLogger
+from statistics import mode
 from typing import Any, TypeVar
 
 logger = getLogger("flwr")  # Flower's own
@@ -50,7 +50,7 @@ def call_with_fallbacks(
     except Exception as error:
         problem = f"a metric function of the app raised {error!r:.200} on the clients' metrics"
     layouts = [layout(item) for item in claimed]
-    usual_layout = Counter(layouts).most_common(1)[0][0] if layouts else None
+    usual_layout = mode(layouts) if layouts else None
     usual = [item for item, item_layout in zip(claimed, layouts, strict=True) if item_layout == usual_layout]
     if len(usual) < len(claimed):
         with suppress(Exception):
