@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from logging import getLogger
 from pathlib import Path
-from typing import Any, Protocol, cast, runtime_checkable
+from typing import Any, Protocol, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
@@ -29,7 +29,6 @@ CHECKPOINT_FILE = "flower.safetensors"
 Evaluate = Callable[[int, ArrayRecord], MetricRecord | None]
 
 
-@runtime_checkable
 class AttackingGrid(Protocol):
     """A grid with simulated attackers, whose memory belongs into the checkpoint."""
 
