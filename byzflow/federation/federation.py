@@ -34,7 +34,7 @@ from byzflow.federation.runtime.lifecycle import STOP_GRACE_S, Lifecycle, Progra
 from byzflow.federation.runtime.lockstep import Lockstep, check_lockstep
 from byzflow.federation.runtime.lockstep_context import SteppedContext
 from byzflow.federation.runtime.members import Member, VirtualNode, Workers, index_nodes_by_id
-from byzflow.federation.runtime.membership import Membership, align_initial_models
+from byzflow.federation.runtime.membership import Membership
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.runtime.observer import Observer
 from byzflow.federation.runtime.probe_rounds import ProbeRounds
@@ -241,14 +241,11 @@ class Federation(deprecated.Federation):
         if not self._round_lock.locked():
             self._membership.apply_scheduled_graph()
 
-    def _get_member(self, id: NodeId) -> Member:
-        if id not in self.members:
-            raise FederationError(f"unknown node {id!r}; there are {', '.join(map(str, self.members))}")
-        return self.members[id]
-
     def __getitem__(self, id: NodeId) -> Any:
         """Return a node. Raises FederationError with the known ids."""
-        return self._get_member(id).node
+        if id not in self.members:
+            raise FederationError(f"unknown node {id!r}; there are {', '.join(map(str, self.members))}")
+        return self.members[id].node
 
     async def start(self) -> None:
         """Build the nodes, and start their programs. `run` calls it if needed."""
@@ -267,7 +264,7 @@ class Federation(deprecated.Federation):
             self.state.run.server_loss = self._step_loss
             self.state.run.layers = await find_layers(self.state, self.grouping)
             if not self.history and self._begin != "own":
-                await align_initial_models(self.state, self._begin)
+                await self._membership.align_initial_models(self._begin)
             if self._writer is not None:
                 await self._fetch_trained_model()  # a model that cannot be saved ends the run before its first round
             await self._collect_sample_counts(self.members.values())

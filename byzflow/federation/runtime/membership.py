@@ -30,6 +30,30 @@ class Membership:
         self._state, self._lifecycle, self._observer = state, lifecycle, observer
         self._next_graph: Topology | Varying | None = None
 
+    async def align_initial_models(self, begin: Literal["check", "copy"]) -> None:
+        """Check that all honest nodes begin with the same model; "copy" first gives them the model of the first node.
+
+        The check covers nodes with a `digest` method, and the server's own model. Raises FederationError if models
+        differ.
+        """
+        state = self._state
+        holders = [member for member in state.members.values() if member.is_present and not member.byzantine]
+        if state.server is not None:
+            holders.append(Member("the server", state.server))
+        if begin == "copy":
+            first, *others = (holder.node for holder in holders if has_method(holder.node, "set_parameters"))
+            limit = state.supervisor.policy.call_timeout
+            model = await call_node(first, "get_parameters", limit=limit)
+            await asyncio.gather(*(call_node(holder, "set_parameters", model, limit=limit) for holder in others))
+        groups = await self._observer.group_by_digest(-1, holders)
+        if len(groups) > 1:
+            nodes = " | ".join(", ".join(map(str, ids)) for ids in groups.values())
+            raise FederationError(
+                f"the nodes begin with {len(groups)} different models ({nodes}), and steps would keep them different: "
+                "make all from one seed, load one state into all, or pass begin='copy' "
+                "(begin='own' if this is intended)"
+            )
+
     def schedule_graph(self, graph: Topology | Varying) -> None:
         """Set the graph from the next round on. Raises FederationError if it has other nodes."""
         if set(graph.nodes) != set(self._state.network.topology.nodes):
@@ -147,45 +171,13 @@ class Membership:
     async def _aggregate_neighbour_models(self, member: Member) -> None:
         state, supervisor = self._state, self._state.supervisor
         done = len(state.history)
-
-        async def fetch_model(node: Any) -> Any:
-            return await call_node(node, "get_parameters", limit=supervisor.policy.call_timeout)
-
         graph = state.run.at(done)
         neighbours = [state.members[id] for id in graph.in_neighbours(member.id)]
         honest = [other for other in neighbours if has_method(other.node, "get_parameters") and other.is_present]
-        models = {other.id: await supervisor.call_until_answered(other, fetch_model, done - 1) for other in honest}
+        models = {other.id: await supervisor.call_method(other, "get_parameters", done - 1) for other in honest}
         heard = Heard({id: other for id, other in models.items() if other is not None})
         aggregator = NodeAggregator(adapt_to_no_own_row(state.operator, state.run.f), state.run.f, "none", audit=False)
         aggregator.layers = state.run.layers
         outcome = aggregator.aggregate(heard)
         if outcome.value is not None and has_method(member.node, "set_parameters"):
             await call_node(member.node, "set_parameters", outcome.value, limit=supervisor.policy.call_timeout)
-
-
-async def align_initial_models(state: RunState, begin: Literal["check", "copy"]) -> None:
-    """Check that all honest nodes begin with the same model; "copy" first gives them the model of the first node.
-
-    The check covers nodes with a `digest` method, and the server's own model. Raises FederationError if models differ.
-    """
-    holders = [member for member in state.members.values() if member.is_present and not member.byzantine]
-    if state.server is not None:
-        holders.append(Member("the server", state.server))
-    supervisor = state.supervisor
-    if begin == "copy":
-        first, *others = (holder.node for holder in holders if has_method(holder.node, "set_parameters"))
-        limit = supervisor.policy.call_timeout
-        model = await call_node(first, "get_parameters", limit=limit)
-        await asyncio.gather(*(call_node(holder, "set_parameters", model, limit=limit) for holder in others))
-    comparable = [member for member in holders if has_method(member.node, "digest")]
-    digests = await asyncio.gather(*(supervisor.call_method(member, "digest", -1) for member in comparable))
-    groups: dict[Any, list[str]] = {}
-    for member, digest in zip(comparable, digests, strict=True):
-        if isinstance(digest, str) and digest:
-            groups.setdefault(digest, []).append(str(member.id))
-    if len(groups) > 1:
-        nodes = " | ".join(", ".join(names) for names in groups.values())
-        raise FederationError(
-            f"the nodes begin with {len(groups)} different models ({nodes}), and steps would keep them different: "
-            "make all from one seed, load one state into all, or pass begin='copy' (begin='own' if this is intended)"
-        )

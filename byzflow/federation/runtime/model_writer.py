@@ -219,10 +219,8 @@ class ModelWriter:
         name = VALIDATION if VALIDATION in report.metrics else self._metric
         metrics, from_sites = report.metrics, report.from_sites
         if self._run.solver is not None and name == "loss" and report.sites and not report.byzantine:
-            metrics, from_sites = (
-                median_over_sites(report.sites, self._run.f),
-                True,
-            )  # one cell can decide a pooled loss
+            metrics = median_over_sites(report.sites, self._run.f)  # one cell can decide a pooled loss
+            from_sites = True
         if not math.isfinite(value := metrics.get(name, math.nan)):
             return None
         sites = [(node, own[name]) for node, own in report.sites.items() if from_sites and name in own]
