@@ -317,12 +317,8 @@ class Server(NodeProcess):
         if self._over:
             self.network.post([node], "stop", None, self.next)
 
-    def _on_disconnect(self, node: NodeId, reason: str) -> None:
-        if self._over:  # it was told to leave
-            self._since[node] = (reason, time.monotonic())
-            self.changed.set()
-        else:
-            super()._on_disconnect(node, reason)
+    def _has_finished(self, node: NodeId) -> bool:
+        return self._over or super()._has_finished(node)  # once it is over, all workers are told to leave
 
     def _send_model(self, node: NodeId) -> None:
         """Send a worker the buffers, the model, its momentum and the round."""
@@ -416,12 +412,13 @@ class Server(NodeProcess):
     async def _save_checkpoint(
         self, file: Path, rounds_done: int, state: Mapping[str, Any], aggregator_state: Mapping[str, Any]
     ) -> None:
-        operator, schema = self.deployment.operator, self.deployment.contract.schema
-        content = checkpoint.collect_server_checkpoint(
-            self.common, operator, rounds_done, schema, state, aggregator_state
-        )
-        content["metadata"] = self.deployment.checkpoint.metadata
-        content[checkpoint.OUTDATED_MODEL] = self._writer is not None and self._writer.is_outdated
+        content = checkpoint.describe_run(self.common, self.deployment.operator, rounds_done) | {
+            "schema": self.deployment.contract.schema,
+            "server": state,
+            "memory": aggregator_state,
+            "metadata": self.deployment.checkpoint.metadata,
+            checkpoint.OUTDATED_MODEL: self._writer is not None and self._writer.is_outdated,
+        }
         await asyncio.to_thread(self._going_back.save_checkpoint, file, content, self.aggregator.last_weights)
         self._saved = rounds_done
 

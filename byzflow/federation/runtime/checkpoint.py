@@ -192,13 +192,6 @@ async def collect_checkpoint(state: RunState, memory: Mapping[NodeId, Mapping[st
     }
 
 
-def collect_server_checkpoint(
-    run: Run, operator: Operator, done: int, schema: str, model: Mapping[str, Any], memory: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Return the state of a server among processes for a checkpoint: its model, and its aggregator's memory."""
-    return describe_run(run, operator, done) | {"schema": schema, "server": model, "memory": memory}
-
-
 async def restore_checkpoint(
     state: RunState, saved: Mapping[str, Any], history: StoredHistory
 ) -> dict[NodeId, dict[str, Any]]:
