@@ -92,8 +92,8 @@ class CorruptBuffersWorker(Worker):
 class WorkerWithoutBuffers(Worker):
     """A worker that knows no buffers, as in version 0.2."""
 
-    def _list_message_checks(self, check_vector: Any) -> Any:
-        return {type: rule for type, rule in super()._list_message_checks(check_vector).items() if type != BUFFERS}
+    def _list_message_checks(self) -> Any:
+        return {type: rule for type, rule in super()._list_message_checks().items() if type != BUFFERS}
 
 
 class ServerWithoutBuffers(Server):

@@ -162,7 +162,7 @@ class Agreement(NodeProcess):
 class ServerAgreement(Agreement):
     """The server, which may have no data. Of its own samples, only the classes count."""
 
-    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+    def _list_message_checks(self) -> dict[str, Check | tuple[Check, Handler]]:
         return {"claim": (check_bytes, self._handle_claim)}
 
     def _handle_claim(self, message: Message) -> None:
@@ -183,7 +183,7 @@ class ServerAgreement(Agreement):
 class WorkerAgreement(Agreement):
     """A worker, which takes the server's description."""
 
-    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+    def _list_message_checks(self) -> dict[str, Check | tuple[Check, Handler]]:
         def on_description(message: Message) -> None:
             self._handle_description(SERVER, unpack_bytes(message.value))
 
@@ -226,7 +226,7 @@ class PeerAgreement(Agreement):
         self._sent: dict[NodeId, int] = {}
         self._complete: set[NodeId] = set()  # the neighbours that have passed on all claims, and so need none
 
-    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+    def _list_message_checks(self) -> dict[str, Check | tuple[Check, Handler]]:
         return {"claims": (check_bytes, self._handle_claims)}
 
     def _on_connect(self, node: NodeId) -> None:

@@ -28,7 +28,6 @@ from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.setup import check_run, select_program
 from byzflow.federation.site_metrics import median_over_sites
 from byzflow.peers.links import CONNECT_GRACE_S, Address, LineSink, LinkedNode, format_url, resolve_key_folder
-from byzflow.peers.network import protocol
 from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.peers.network.protocol import Check
 from byzflow.peers.network.tcp import LINGER_S, Handler, NetworkMode, TcpNetwork
@@ -104,7 +103,7 @@ class NodeProcess(LinkedNode):
             id,
             graph,
             deployment.contract,
-            self._list_message_checks(protocol.check_vector),
+            self._list_message_checks(),
             listen=self._choose_listen_url(folder, plain) if neighbours & {*after} else None,
             dial={node: deployment.get_node_url(node) for node in before if node in neighbours},
             names=deployment.map_key_names_to_ids(),
@@ -131,8 +130,8 @@ class NodeProcess(LinkedNode):
         self.leaving = True
         return 0.0
 
-    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
-        """Return the checks of the messages that this role accepts, by type; `check_vector` is for rounds."""
+    def _list_message_checks(self) -> dict[str, Check | tuple[Check, Handler]]:
+        """Return the checks of the messages that this role accepts, by type."""
         raise NotImplementedError
 
     def _resolve_message_type(self, type: str) -> str:

@@ -39,9 +39,9 @@ class BasePeer(Follower):
         self._checkpoint = PeerCheckpoint(deployment, id, self._aggregator, self._writer, self.warn)
         self.done = self._checkpoint.rounds
 
-    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+    def _list_message_checks(self) -> dict[str, Check | tuple[Check, Handler]]:
         return {
-            self._resolve_message_type("half"): (check_vector, self._handle_vector),
+            self._resolve_message_type("half"): (protocol.check_vector, self._handle_vector),
             "done": (protocol.check_no_value, self._handle_done),
         }
 

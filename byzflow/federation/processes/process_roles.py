@@ -117,9 +117,9 @@ class Server(NodeProcess):
         self._saved, self._memory = self.next, self.aggregator.state
         """The round of the newest checkpoint, and the aggregator's memory at the next round."""
 
-    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+    def _list_message_checks(self) -> dict[str, Check | tuple[Check, Handler]]:
         return {
-            self._resolve_message_type("update"): check_vector,
+            self._resolve_message_type("update"): protocol.check_vector,
             BUFFERS: (lambda contract, value: self._buffers.check(contract, value), self._handle_buffers),
             "digest": (protocol.check_digest, self._handle_digest),
             "sync": (protocol.check_no_value, self._handle_sync),

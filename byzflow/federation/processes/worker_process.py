@@ -47,9 +47,9 @@ class Worker(Follower):
         self._buffers: SharedBuffers | None = None
         self._server_buffers: Any = None  # None until the server asks for buffers on this connection
 
-    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+    def _list_message_checks(self) -> dict[str, Check | tuple[Check, Handler]]:
         return {
-            self._resolve_message_type("step"): (check_vector, self._handle_step),
+            self._resolve_message_type("step"): (protocol.check_vector, self._handle_step),
             BUFFERS: (self._check_buffers, self._handle_buffers),
             "init": (protocol.check_state, self._handle_init),
             "stop": (protocol.check_no_value, self._handle_stop),
