@@ -319,13 +319,9 @@ def split_vector(vector: Tensor, shapes: Mapping[str, torch.Size]) -> dict[str, 
     return {name: part.view(shape) for (name, shape), part in zip(shapes.items(), parts, strict=True)}
 
 
-def _pair_parts(arrays: list[Tensor], vector: Tensor) -> Iterable[tuple[Tensor, Tensor]]:
-    parts = vector.split_with_sizes([array.numel() for array in arrays])
-    return [(array, part.view(array.shape)) for array, part in zip(arrays, parts, strict=True)]
-
-
 def _flatten(arrays: list[Tensor], dtype: torch.dtype) -> Tensor:
-    vector = torch.empty(sum(array.numel() for array in arrays), dtype=dtype, device="cpu")
-    for array, part in _pair_parts(arrays, vector):
-        part.copy_(array.cpu())
+    sizes = [array.numel() for array in arrays]
+    vector = torch.empty(sum(sizes), dtype=dtype, device="cpu")
+    for array, part in zip(arrays, vector.split_with_sizes(sizes), strict=True):
+        part.view(array.shape).copy_(array.cpu())
     return vector
