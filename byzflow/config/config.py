@@ -62,7 +62,13 @@ class Config(Section, frozen=True):
 
     def on_device(self, device: str | None) -> Config:
         """Return the same configuration with another `training.device`."""
-        return msgspec.structs.replace(self, training=msgspec.structs.replace(self.training, device=device))
+        return replace_keys(self, "training", device=device)
+
+
+def replace_keys(config: Config, table: str, **values: Any) -> Config:
+    """Return the configuration with other values in one of its tables."""
+    section = msgspec.structs.replace(getattr(config, table), **values)
+    return msgspec.structs.replace(config, **{table: section})
 
 
 PATH_KEYS = ("federation.checkpoint", "federation.ledger", "server.keys", "model.file", "data.description")
@@ -96,11 +102,9 @@ def parse_config(data: Mapping[str, Any], source: str) -> Config:
         raise SpecError(f"{source}: nodes.count: set nodes.count or nodes.honest, not both")
     config = convert_to_struct(data, Config, source)
     if config.model.name == "linear" and "rounds" not in data.get("federation", {}):
-        federation = msgspec.structs.replace(config.federation, rounds=MAX_LINEAR_ROUNDS)
-        config = msgspec.structs.replace(config, federation=federation)
+        config = replace_keys(config, "federation", rounds=MAX_LINEAR_ROUNDS)
     if "lr" not in data.get("training", {}):
-        training = msgspec.structs.replace(config.training, lr=choose_default_lr(config))
-        return msgspec.structs.replace(config, training=training)
+        return replace_keys(config, "training", lr=choose_default_lr(config))
     return config
 
 

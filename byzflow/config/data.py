@@ -13,7 +13,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from byzflow.config.config import Config, is_data_path
+from byzflow.config.config import Config, is_data_path, replace_keys
 from byzflow.config.description_file import load_description
 from byzflow.config.own_code import import_attribute
 from byzflow.config.typed_file import prefix_errors
@@ -208,7 +208,7 @@ def do_readers_agree(config: Config) -> bool:
 
 def withholds_cells(config: Config) -> bool:
     """Return whether a run leaves out ids, text or rare values that version 0.2 used. Also so if its data fail."""
-    unlimited = msgspec.structs.replace(config, data=msgspec.structs.replace(config.data, min_rows=1))
+    unlimited = replace_keys(config, "data", min_rows=1)
     try:
         old, new = load_split(unlimited).description, load_split(config).description
     except ByzflowError:

@@ -9,11 +9,9 @@ from functools import partial
 from itertools import combinations
 from typing import Any
 
-import msgspec
-
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.config.build import Plan, make_checkpoint, make_plan, resolve_config
-from byzflow.config.config import Config, is_data_path
+from byzflow.config.config import Config, is_data_path, replace_keys
 from byzflow.config.data import has_data_files, load_configured_description, make_claim
 from byzflow.config.device import choose_configured_device
 from byzflow.config.learners import build_model
@@ -67,7 +65,7 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
         description = resolved.description or load_configured_description(config)
         if description is None:
             return _deploy_pending(resolved)
-    run_plan = make_plan(_replace_federation(config, **dict.fromkeys(SIMULATED, 0)), graph, description)
+    run_plan = make_plan(replace_keys(config, "federation", **dict.fromkeys(SIMULATED, 0)), graph, description)
     section, resolved, split = config.federation, run_plan.resolved, run_plan.learners.split
     operator, has_samples = resolved.aggregator, bool(len(split.train_y))
     run = _make_run(resolved, _make_graph(resolved), run_plan.rounds)
@@ -123,11 +121,7 @@ def select_own_checkpoint(config: Config, graph: str, id: NodeId) -> Config:
     folder = config.federation.checkpoint
     if folder is None or graph == "star":
         return config
-    return _replace_federation(config, checkpoint=str(resolve_peer_folder(folder, id)))
-
-
-def _replace_federation(config: Config, **values: Any) -> Config:
-    return msgspec.structs.replace(config, federation=msgspec.structs.replace(config.federation, **values))
+    return replace_keys(config, "federation", checkpoint=str(resolve_peer_folder(folder, id)))
 
 
 def _list_unused_simulation_keys(config: Config) -> list[str]:

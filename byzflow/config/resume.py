@@ -10,7 +10,7 @@ from functools import partial
 import msgspec
 
 from byzflow.common import formats
-from byzflow.config.config import Config
+from byzflow.config.config import Config, replace_keys
 from byzflow.config.data import describe_legacy_data, has_data_files, load_configured_description
 from byzflow.config.resolved import Resolved
 from byzflow.config.typed_file import prefix_errors
@@ -41,8 +41,7 @@ def adapt_to_checkpoint(config: Config, graph: str, description: Description | N
     resolved = Resolved(config, graph, description, saved.policy)
     has_new_default = not config.federation.exchange and resolved.exchange == "updates" and not resolved.needs_updates
     if has_new_default and saved.exchange == "gradients":
-        section = msgspec.structs.replace(config.federation, exchange="gradients")
-        return replace(resolved, config=msgspec.structs.replace(config, federation=section))
+        return replace(resolved, config=replace_keys(config, "federation", exchange="gradients"))
     return resolved
 
 
@@ -78,7 +77,7 @@ def _keep_split(config: Config, saved: SavedRun | None, description: Description
         splits_rows = stored == "rows"
     if not splits_rows:
         return config
-    return msgspec.structs.replace(config, data=msgspec.structs.replace(data, split="rows"))
+    return replace_keys(config, "data", split="rows")
 
 
 def _load_stored_description(config: Config, saved: SavedRun) -> Description | None:
@@ -109,7 +108,7 @@ def adapt_simulation_to_checkpoint(config: Config) -> Config:
     if saved.metadata or not has_data_files(config):
         return config
     log.warning("the checkpoint is from byzflow 0.1: %s is read as that version did", config.data.name)
-    return msgspec.structs.replace(config, data=msgspec.structs.replace(config.data, reader="legacy"))
+    return replace_keys(config, "data", reader="legacy")
 
 
 def make_description_recovery(config: Config) -> Callable[[], Description] | None:
