@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from byzflow.cli import EXIT_INTERRUPTED
+from byzflow.cli.outputs import print_note
 from byzflow.cli.stdout import json_option, print_result, reserve_stdout
 from byzflow.cli.sweep import add_worker_options, parse_worker_options, show_progress
 from byzflow.common.json_text import json_text
@@ -96,7 +97,7 @@ def command(
     else:
         _measure_drawn_tasks(request, trainer, tasks, seed, source)
     for error, count in trainer.errors.items():
-        _note(f"{count} runs failed: {error}")
+        print_note(f"{count} runs failed: {error}")
     if trainer.errors:
         raise click.exceptions.Exit(1)
 
@@ -134,7 +135,7 @@ def _measure_federations(request: _Request, trainer: _Trainer, selections: Seque
     aggregators, attacks, again, picture, as_json = request
     for rule in filter(names_auto, aggregators):
         choice = f'without --tasks, "auto" is {ADVISED["single call"]}, which no server selects'
-        _note(f"{choice}. For a server's, run: byzflow benchmark {quote_argument(rule)} --tasks server")
+        print_note(f"{choice}. For a server's, run: byzflow benchmark {quote_argument(rule)} --tasks server")
     names = _select_federations(selections)
     rules = list(dict.fromkeys([*tables.COMPARED, *aggregators]))
     wanted = cells.plan_cells(aggregators, names) + cells.plan_attack_cells(rules, names, attacks)
@@ -216,12 +217,8 @@ def _drop_tasks_that_do_not_learn(tasks: Sequence[Task], results: Results, train
         if has_learned(results, task):
             kept.append(task)
         else:
-            _note(f"all tables omit {task.name}, because it does not learn without an attack")
+            print_note(f"all tables omit {task.name}, because it does not learn without an attack")
     return kept
-
-
-def _note(text: str) -> None:
-    click.echo(f"byzflow: {text}", err=True)
 
 
 def _check_picture(file: Path) -> None:
@@ -261,7 +258,7 @@ def _drop_missing_data(names: Sequence[str], selections: Sequence[str]) -> list[
     for reason, group in missing.items():
         if not present or set(group) & set(selections):
             raise DataError(reason)
-        _note(f"all tables omit {', '.join(group)}, because {reason}")
+        print_note(f"all tables omit {', '.join(group)}, because {reason}")
     return present
 
 
@@ -298,17 +295,17 @@ class _Trainer:
         for cell in cells:  # if it fails, no known figure may stand for it
             results.get(cell.rule, {}).get(cell.federation, {}).pop(cell.case, None)
         # Ray and a plugin may print; standard output is for results alone.
-        with Store(self.database, _note) as store, reserve_stdout():
+        with Store(self.database, print_note) as store, reserve_stdout():
             finished = read_finished_cells(store, [cell for cell in cells if cell not in repeated])
             pending = [cell for cell in cells if cell not in finished]
-            _note(f"{count_runs(cells)} runs, {count_runs(finished)} done in {self.database}")
+            print_note(f"{count_runs(cells)} runs, {count_runs(finished)} done in {self.database}")
             if pending:
                 store.begin([])
-            with show_progress(count_runs(pending), _note) as count_run:
+            with show_progress(count_runs(pending), print_note) as count_run:
                 try:
                     asyncio.run(run_cells(pending, store, record_result, self.on, self.jobs, self.options))
                 except KeyboardInterrupt:
-                    _note("stopped; the same command goes on")
+                    print_note("stopped; the same command goes on")
                     raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
         add_cells(results, {cell: finished[cell] for cell in cells if cell in finished})
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from byzflow.cli.outputs import print_note
 from byzflow.cli.stdout import print_result, reserve_stdout
 from byzflow.common.output_files import replace_file
 
@@ -50,7 +51,7 @@ def command(
     from byzflow.config.typed_file import prefix_errors
     from byzflow.learning.description.claims import format_claim
 
-    settings = config.load(file, overrides, note=lambda text: click.echo(f"byzflow: {text}", err=True))
+    settings = config.load(file, overrides, note=print_note)
     if claim and settings.data.description is not None:
         print_result("null" if as_json else "with data.description, a site sends no claim")
         return
@@ -67,7 +68,7 @@ def command(
             replace_file(output, format_description(description))
         except OSError as error:
             raise click.UsageError(f"{output} cannot be written: {error.strerror}") from None
-        click.echo(f'byzflow: wrote {output}; to use it, set description = "{output.name}" in [data]', err=True)
+        print_note(f'wrote {output}; to use it, set description = "{output.name}" in [data]')
     if as_json:
         print_result(description.to_json().decode())
     elif output is None:

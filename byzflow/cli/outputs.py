@@ -1,4 +1,4 @@
-"""The files of a run and the data of a command."""
+"""The files of a run, and the data and notes of a command."""
 
 from __future__ import annotations
 
@@ -41,6 +41,10 @@ def check_outputs(config: Config, resolve_own_path: Callable[[str], Path | None]
                     if other is not None and os.path.realpath(other) == os.path.realpath(path):
                         raise SpecError(f"{path} belongs to {other_key}: use another name")
                 check_kind(path, kind)
+
+
+def print_note(text: str) -> None:
+    click.echo(f"byzflow: {text}", err=True)
 
 
 def print_data(text: str) -> None:

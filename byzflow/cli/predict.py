@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from byzflow.cli.outputs import print_data
+from byzflow.cli.outputs import print_data, print_note
 from byzflow.cli.stdout import reserve_stdout
 from byzflow.common.json_text import json_text
 from byzflow.common.output_files import check_kind, replace_file
@@ -89,7 +89,7 @@ def command(
         click.echo(sanitize_line(f"byzflow: {line}"), err=True)
     if metrics and not as_json:
         for line in (f"{count:,} samples with labels: {format_metrics(metrics)}", *format_recalls(metrics)):
-            click.echo(f"byzflow: {line}", err=True)
+            print_note(line)
 
 
 def _list_row_notes(model: TrainedModel, samples: Samples) -> list[str]:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from byzflow.cli.outputs import print_data
+from byzflow.cli.outputs import print_data, print_note
 from byzflow.cli.stdout import print_result, reserve_stdout
 from byzflow.common.json_text import json_text
 from byzflow.common.name_lists import join_versions
@@ -123,9 +123,9 @@ def command(
     else:
         _print_tables(plan, tables, kind, caption, notes, best, seeds)
     if len(sweep.done) < len(plan.runs):
-        click.echo(f"byzflow: {len(sweep.done)} of {len(plan.runs)} runs are done", err=True)
+        print_note(f"{len(sweep.done)} of {len(plan.runs)} runs are done")
     if len(sweep.versions) > 1:
-        click.echo(f"byzflow: the runs are from byzflow {join_versions(sweep.versions)}", err=True)
+        print_note(f"the runs are from byzflow {join_versions(sweep.versions)}")
 
 
 def _check_curve_options(kind: str, curves: bool, per_line: int | None) -> None:
@@ -169,7 +169,7 @@ def _read_sweep(file: str, parts: tuple[Path, ...], overrides: tuple[str, ...]) 
     results: dict[str, Result] = {}
     versions: set[str] = set()
     for path in parts or filter(Path.exists, [report.get_database_path(file)]):
-        with Store(path, lambda text: click.echo(f"byzflow: {text}", err=True)) as store:
+        with Store(path, print_note) as store:
             results |= store.read_results()
             versions |= store.read_versions()
             plan = plan.expand_auto(store.read_auto_rules())
@@ -177,12 +177,12 @@ def _read_sweep(file: str, parts: tuple[Path, ...], overrides: tuple[str, ...]) 
     earlier = find_earlier_translation(plan, file, overrides, results)
     plan = (earlier or plan).match_stored_runs(results)
     if outdated := plan.describe_outdated_runs(results):
-        click.echo(f"byzflow: {outdated}", err=True)
+        print_note(outdated)
     corrections = describe_corrected_runs(plan.runs, results)
     if earlier is not None:
         corrections.append(EARLIER_TRANSLATION)
     for line in corrections:
-        click.echo(f"byzflow: {line}", err=True)
+        print_note(line)
     done = [result for run in plan.runs if (result := run.find_entry(results)) is not None]
     if not done:
         raise ByzflowError(f"no run of {file} is done: run `byzflow sweep {file}` first")
@@ -213,7 +213,7 @@ def _warn_of_lacking_metrics(tables: list[Table], done: list[Result]) -> None:
     for metric in dict.fromkeys(t.metric for t in tables if t.metric not in (report.METRIC, report.SUCCESS)):
         stored = [{name for _, name, _ in result.metrics} for result in done if not result.error]
         if lacking := sum(not names & {metric, "balanced_accuracy", "rmse"} for names in stored):
-            click.echo(f"byzflow: {lacking} runs lack {metric}; {report.EARLIER_RUNS}", err=True)
+            print_note(f"{lacking} runs lack {metric}; {report.EARLIER_RUNS}")
 
 
 def _render_further_metrics(sweep: _StoredSweep, tables: list[Table], rows: str, columns: str, style: Style) -> str:
@@ -261,7 +261,7 @@ def _print_tables(
     }
     print_data((text := formatters[kind]()) + "\n")
     if kind in ("tex", "booktabs") and ENGINE_TEST in text:
-        click.echo("byzflow: pdfLaTeX lacks some characters, and prints their codes: use LuaLaTeX", err=True)
+        print_note("pdfLaTeX lacks some characters, and prints their codes: use LuaLaTeX")
 
 
 def _escape_markup(text: str) -> str:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from byzflow.cli import EXIT_INTERRUPTED, EXIT_RETRY
-from byzflow.cli.outputs import check_outputs
+from byzflow.cli.outputs import check_outputs, print_note
 from byzflow.cli.stdout import json_option, print_result
 from byzflow.common.json_text import json_text
 from byzflow.errors import CutShort, InvalidRun, NotWritten, sanitize_line
@@ -44,7 +44,7 @@ def command(file: str, overrides: tuple[str, ...], as_json: bool, each_round: bo
 
     if resume:
         overrides = (*overrides, "federation.resume=true")
-    settings = config.load(file, overrides, note=lambda text: click.echo(f"byzflow: {text}", err=True))
+    settings = config.load(file, overrides, note=print_note)
     with prefix_errors(file):
         check_outputs(settings)
         schema = schemas.find_schema(settings)
@@ -60,7 +60,7 @@ def command(file: str, overrides: tuple[str, ...], as_json: bool, each_round: bo
     try:
         result = _run_federation(built, settings, as_json, each_round) if isinstance(built, Federation) else built
     except InvalidRun as error:
-        click.echo(f"byzflow: {error}", err=True)
+        print_note(str(error))
         raise click.exceptions.Exit(1) from None
     _print_result(result, as_json)
 
@@ -76,20 +76,20 @@ def _run_federation(federation: Federation, config: Config, as_json: bool, each_
 
     placed, reserved = place_on_backend(config)
     if choice := "training on one GPU of the Ray cluster" if reserved else describe_choice(placed):
-        click.echo(f"byzflow: {choice}", err=True)
+        print_note(choice)
     console = Console()
     as_lines = each_round or not console.is_terminal
     try:
         coefficients = asyncio.run(_train_and_show(federation, config, as_json, as_lines, each_round, console))
     except KeyboardInterrupt:
-        click.echo(f"byzflow: interrupted by Ctrl-C after {len(federation.history)} rounds", err=True)
+        print_note(f"interrupted by Ctrl-C after {len(federation.history)} rounds")
         raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
     except CutShort as error:
         advice = "" if config.federation.checkpoint is None else "; continue with --resume"
-        click.echo(f"byzflow: {sanitize_line(str(error))}{advice}", err=True)
+        print_note(f"{sanitize_line(str(error))}{advice}")
         raise click.exceptions.Exit(EXIT_RETRY) from None
     except NotWritten as error:  # all rounds are done, so their result is shown
-        click.echo(f"byzflow: {sanitize_line(str(error))}", err=True)
+        print_note(sanitize_line(str(error)))
         _print_result(_summarize_federation(federation), as_json)
         raise click.exceptions.Exit(1) from None
     record_kept_round(federation.history, get_kept_round(federation))
@@ -129,11 +129,11 @@ async def _train_and_show(
     async with federation:
         rounds_done = len(federation.history)
         if federation.state.run.policy.rule:
-            click.echo(f"byzflow: {describe_choice(federation.aggregator, federation.state.run.policy)}", err=True)
+            print_note(describe_choice(federation.aggregator, federation.state.run.policy))
         elif config.aggregation.aggregator is None and is_default_weaker(federation.state.run):
-            click.echo(f"byzflow: WARNING: {describe_default_aggregator(federation.aggregator)}", err=True)
+            print_note(f"WARNING: {describe_default_aggregator(federation.aggregator)}")
         if rounds_done:
-            click.echo(f"byzflow: resumed from {config.federation.checkpoint}: {rounds_done} rounds are done", err=True)
+            print_note(f"resumed from {config.federation.checkpoint}: {rounds_done} rounds are done")
         with ExitStack() as stack:
             if config.metrics.file is not None:
                 columns = ["accuracy", "loss", *["virtual_seconds"] * federation.state.run.rounds.virtual]
@@ -173,7 +173,7 @@ async def _train_and_show(
                         raise CutShort(f"{message}; {error}") from None
                     raise CutShort(message)
             if message := await federation.save_model():
-                click.echo(f"byzflow: {message}", err=True)
+                print_note(message)
         return await fetch_coefficients(config, federation)
 
 

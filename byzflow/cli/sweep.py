@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from byzflow.cli import EXIT_INTERRUPTED
+from byzflow.cli.outputs import print_note
 from byzflow.cli.stdout import get_stdout, json_option, print_result, reserve_stdout
 from byzflow.common.json_text import json_text
 from byzflow.common.last_evaluations import average_last_evaluations
@@ -116,14 +117,14 @@ def command(
     from byzflow.experiments.store import Store
 
     options = parse_worker_options(on, needs, keys, plain)
-    plan = read_plan(file, overrides, _log_note)
+    plan = read_plan(file, overrides, print_note)
     plan.check()
     part_index, parts = _parse_part(part)
     trained, auto_rules = _read_parts(file, part_index, parts) if part else ({}, {})
     path = get_database_path(file, f".{part_index}-of-{parts}" if part else "")
     results: dict[str, Result] = {}
     if path.exists():
-        with Store(path, _log_note) as store:
+        with Store(path, print_note) as store:
             results = store.read_results()
             auto_rules |= store.read_auto_rules()
     stored_ids = {*results}.union(*trained.values())
@@ -133,39 +134,35 @@ def command(
     pending, status = _find_pending_runs(runs, results, path, again)
     click.echo(status, get_stdout() if check else sys.stderr)
     if outdated := plan.describe_outdated_runs(results):
-        _log_note(outdated)
+        print_note(outdated)
     if not again:
-        _log_notes(describe_corrected_runs(runs, results))
+        _print_notes(describe_corrected_runs(runs, results))
     if pending and plan is not written_plan:
-        _log_note(
+        print_note(
             "an early byzflow 0.1 began this sweep, so aggregators without an f go on with single gradients; "
             "federation.exchange = 'updates' trains all alike"
         )
-    _log_notes(describe_failing_attacks(pending))
+    _print_notes(describe_failing_attacks(pending))
     differences = describe_differences(plan)
     prints_tables = not as_json and not part
     if check or pending or not prints_tables:  # before the time is spent
-        _log_notes(differences)
+        _print_notes(differences)
     if check:
         return
     failed = _train_pending_runs(plan, pending, results, path, on, jobs, options, as_json)
     if prints_tables:
         click.echo(format_markdown(plan, build_tables(plan, results), notes=differences))
     if pending and prints_tables:
-        _log_note(_suggest_report_command(file, overrides))
+        print_note(_suggest_report_command(file, overrides))
     for error, count in failed.items():
-        _log_note(f"{count} run{'s' * (count != 1)} failed: {error}")
+        print_note(f"{count} run{'s' * (count != 1)} failed: {error}")
     if failed:
         raise click.exceptions.Exit(1)
 
 
-def _log_note(text: str) -> None:
-    click.echo(f"byzflow: {text}", err=True)
-
-
-def _log_notes(lines: Sequence[str]) -> None:
+def _print_notes(lines: Sequence[str]) -> None:
     for line in lines:
-        _log_note(line)
+        print_note(line)
 
 
 def _read_parts(file: str, part_index: int, parts: int) -> tuple[dict[int, list[str]], dict[str, str]]:
@@ -177,7 +174,7 @@ def _read_parts(file: str, part_index: int, parts: int) -> tuple[dict[int, list[
     auto_rules: dict[str, str] = {}
     for number in {part_index, *range(min(parts, MAX_PARTS_PROBED))}:
         if (part_path := get_database_path(file, f".{number}-of-{parts}")).exists():
-            with Store(part_path, _log_note) as store:
+            with Store(part_path, print_note) as store:
                 trained[number] = store.ids()
                 auto_rules |= store.read_auto_rules()
     return trained, auto_rules
@@ -192,11 +189,11 @@ def _resolve_plan(
 
     earlier = None if again else find_earlier_translation(plan, file, overrides, stored_ids)
     if earlier is not None:
-        _log_note(EARLIER_TRANSLATION)
+        print_note(EARLIER_TRANSLATION)
         plan = earlier
     plan = plan.expand_auto(auto_rules)
     for policy in dict.fromkeys(run.auto[1] for run in plan.runs if run.auto is not None):
-        _log_note(describe_choice(policy.rule, policy))
+        print_note(describe_choice(policy.rule, policy))
     return plan
 
 
@@ -240,15 +237,15 @@ def _train_pending_runs(
     if pending or find_overflow_files(path):
         # Ray and the user's code may print; standard output is for results alone.
         with (
-            Store(path, _log_note) as store,
-            show_progress(len(pending), _log_note) as count_run,
+            Store(path, print_note) as store,
+            show_progress(len(pending), print_note) as count_run,
             reserve_stdout(),
         ):
             store.begin(plan.runs)
             try:
-                asyncio.run(run_sweep(pending, store, on, jobs, record_result, options, note=_log_note))
+                asyncio.run(run_sweep(pending, store, on, jobs, record_result, options, note=print_note))
             except KeyboardInterrupt:
-                _log_note("stopped; the same command goes on")
+                print_note("stopped; the same command goes on")
                 raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
     return failed
 

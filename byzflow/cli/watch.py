@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from byzflow.cli.outputs import print_note
 from byzflow.common.json_text import json_text
 from byzflow.errors import ByzflowError, sanitize_line
 
@@ -40,7 +41,7 @@ def command(file: Path, as_json: bool) -> None:
     if not file.parent.is_dir():
         raise ByzflowError(f"the folder {file.parent} was not found: check the path of {file.name}")
     if not file.exists():
-        click.echo(f"byzflow: waiting for {file}", err=True)
+        print_note(f"waiting for {file}")
     with suppress(KeyboardInterrupt):
         if console.is_terminal and not as_json:
             _show_live_view(run, console)
@@ -84,7 +85,7 @@ def _print_verdicts(run: RunFile, as_json: bool) -> None:
             click.echo(json_text(verdict.as_dict()) if as_json else f"{verdict}\n")
         pace, is_overdue = describe_pace(run.rounds, datetime.now(UTC).timestamp())
         if is_overdue and not was_overdue:
-            click.echo(f"byzflow: {pace}", err=True)
+            print_note(pace)
         was_overdue = is_overdue
 
 
