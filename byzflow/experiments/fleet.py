@@ -18,12 +18,12 @@ from byzflow.aggregation.layers import needs_layers
 from byzflow.common.metric_names import add_site_prefix
 from byzflow.config import schemas
 from byzflow.config.config import Config, flatten_keys
-from byzflow.config.learners import Learners, needs_own_data
+from byzflow.config.learners import Learners
 from byzflow.config.resolved import Resolved
 from byzflow.engine.stack import run_stack
 from byzflow.engine.walk import has_state
 from byzflow.errors import ByzflowError
-from byzflow.experiments.identity import extract_settings
+from byzflow.experiments.identity import extract_settings, has_training_attackers
 from byzflow.experiments.store import MetricValue
 from byzflow.federation.nodes import UPDATE_STEPS, AttackNode, LearnerNode
 from byzflow.federation.rounds.aggregation import NodeAggregator
@@ -67,15 +67,9 @@ def get_fleet_key(config: Config) -> Hashable:
     if schemas.find_schema(config).name != "star" or not isinstance(byzantine, int) or config.nodes.backend != INLINE:
         return None
     (equal, unknown), (_, default) = _split_settings(config), _split_settings(Config())
-    if unknown != default or config.model.name not in STACKABLE_MODELS or _has_training_attackers(config):
+    if unknown != default or config.model.name not in STACKABLE_MODELS or has_training_attackers(config):
         return None
     return equal, Resolved(config, "star").exchange, config.nodes.count - byzantine, config.training.device
-
-
-def _has_training_attackers(config: Config) -> bool:
-    attack = config.attack.name
-    names = [attack] if isinstance(attack, str) else attack.values()
-    return bool(config.nodes.byzantine) and any(map(needs_own_data, names))
 
 
 def _split_settings(config: Config) -> tuple[tuple[Any, ...], dict[str, Any]]:

@@ -185,7 +185,7 @@ def _resolve_settings(config: Config, graph: str, topology_id: str) -> dict[str,
         settings["settled fit"] = True
     if _lacked_attack_inputs(config, resolved.aggregator, is_gossip=graph != "star"):
         settings["attack inputs"] = True
-    if graph != "star" and resolved.aggregator.starts_from_own and _has_training_attackers(config):
+    if graph != "star" and resolved.aggregator.starts_from_own and has_training_attackers(config):
         settings["attackers follow"] = True
     if _shuffled_senders(resolved.aggregator.parts, config.aggregation.sample_weights):
         settings["senders follow"] = True
@@ -209,7 +209,7 @@ def _list_attack_names(config: Config) -> set[str]:
     return {config.attack.name} if isinstance(config.attack.name, str) else set(config.attack.name.values())
 
 
-def _has_training_attackers(config: Config) -> bool:
+def has_training_attackers(config: Config) -> bool:
     from byzflow.config.learners import needs_own_data
 
     return any(config.attack.knowledge == "own" or needs_own_data(name) for name in _list_attack_names(config))
