@@ -10,6 +10,7 @@ from byzflow.common.name_lists import join_names
 from byzflow.config.config import Config
 from byzflow.config.sections import AttackSection
 from byzflow.errors import ByzflowError, NotEnoughSenders
+from byzflow.experiments.identity import resolve_config
 from byzflow.experiments.plan import ATTACK, NO_ATTACK, Plan, PlannedRun
 
 MAX_VALUES = 4
@@ -94,14 +95,12 @@ def _needs_several_updates(config: Config) -> bool:
     """
     import torch
 
-    from byzflow.config.resolved import Resolved
-    from byzflow.config.schemas import resolve_topology
     from byzflow.federation.nodes import AttackNode
 
     if not isinstance(config.attack.name, str):
         return False
     try:
-        resolved = Resolved(config, resolve_topology(config))
+        resolved = resolve_config(config)
         if resolved.star:
             node = AttackNode(config.attack.name)
             node.attack_against(str(resolved.aggregator), "honest_gradient_for_next_batch")

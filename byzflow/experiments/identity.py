@@ -29,6 +29,7 @@ from byzflow.parameters import load_first_defaults
 from byzflow.topology.topology import fingerprint_graph_spec as graph_content
 
 if TYPE_CHECKING:
+    from byzflow.config.resolved import Resolved
     from byzflow.operators import Operator
 
 RESULT_NEUTRAL_KEYS = {
@@ -320,14 +321,20 @@ def _as_json(value: Any) -> Any:
     return list(value) if isinstance(value, tuple) else value
 
 
+def resolve_config(config: Config) -> Resolved:
+    """Return the meaning of a configuration over its own graph. This loads torch."""
+    from byzflow.config.resolved import Resolved
+    from byzflow.config.schemas import resolve_topology
+
+    return Resolved(config, resolve_topology(config))
+
+
 def resolve_dependent_settings(config: Config) -> dict[str, Any]:
     """Return the value of each setting whose default depends on other keys, if it has an effect on this run."""
     from byzflow.config.learners import list_data_nodes
-    from byzflow.config.resolved import Resolved
-    from byzflow.config.schemas import resolve_topology
     from byzflow.federation.nodes import UPDATE_STEPS
 
-    resolved, training, aggregation = Resolved(config, resolve_topology(config)), config.training, config.aggregation
+    resolved, training, aggregation = resolve_config(config), config.training, config.aggregation
     settings: dict[str, Any] = {"federation.rounds": config.federation.rounds}
     settings["nodes.honest"] = len(list_data_nodes(resolved))
     if aggregation.aggregator is None:

@@ -9,6 +9,7 @@ from pathlib import Path
 from byzflow.common.metric_names import compute_sort_key
 from byzflow.common.name_lists import join_names, join_versions
 from byzflow.config.config import Config
+from byzflow.experiments.identity import resolve_config
 from byzflow.experiments.latex_text import escape_latex
 from byzflow.experiments.plan import Plan
 from byzflow.experiments.report import Table, list_column_names, list_row_texts
@@ -22,13 +23,10 @@ MERIT_OF_DIVERGED_RUNS = -1e308  # NaN and an infinite loss sort below it, and a
 
 def describe_setting(plan: Plan, versions: Collection[str]) -> str:
     """Return the data, the model, n, f, the partition and the version, as sentences for a caption."""
-    from byzflow.config.resolved import Resolved
-    from byzflow.config.schemas import resolve_topology
-
     configs = [run.config for run in plan.runs]
     tolerated = []
     for config in configs:
-        aggregator = Resolved(config, resolve_topology(config)).aggregator
+        aggregator = resolve_config(config).aggregator
         if aggregator.made_for is not None:
             tolerated.append(aggregator.declared)
     data = _join_values(Path(config.data.name).name for config in configs)
@@ -89,14 +87,12 @@ def format_references(plan: Plan) -> str:
 
     Those names stand in a comment above the entry. A last comment lists the operators without an entry.
     """
-    from byzflow.config.resolved import Resolved
-    from byzflow.config.schemas import resolve_topology
     from byzflow.registry.plugins import installed
 
     words = set()
     for run in plan.runs:
         config = run.config
-        specs = str(Resolved(config, resolve_topology(config)).aggregator)
+        specs = str(resolve_config(config).aggregator)
         if config.nodes.byzantine:
             specs += f" {config.attack.name}"
         words.update(re.findall(r"\w+", specs))

@@ -172,7 +172,6 @@ class Plan:
         """Check the aggregator of each run, and build a federation for each value. Raises SpecError with the run."""
         from byzflow.config import schemas
         from byzflow.config.device import get_device_kind
-        from byzflow.config.resolved import Resolved
 
         built_values: set[str] | None = None
         for run in self.runs:
@@ -181,7 +180,7 @@ class Plan:
                 schema = schemas.find_schema(run.config)
                 if schema.make not in schemas.BUILT_IN:
                     raise SpecError(f"federation.schema: {schema.name} makes its federation itself: use `byzflow run`")
-                Resolved(run.config, schemas.resolve_topology(run.config)).check_aggregator()
+                identity.resolve_config(run.config).check_aggregator()
                 get_device_kind(run.config)
                 run.id  # noqa: B018 (it checks the attack)
                 if built_values is None or not built_values.issuperset(values):
@@ -190,10 +189,7 @@ class Plan:
 
 
 def _expand_auto(run: PlannedRun, stored_rules: Mapping[str, str]) -> PlannedRun:
-    from byzflow.config.resolved import Resolved
-    from byzflow.config.schemas import resolve_topology
-
-    resolved = Resolved(run.config, resolve_topology(run.config))
+    resolved = identity.resolve_config(run.config)
     if not resolved.policy.rule:
         return run
     stored = {RULE_KEY: stored_rules.get(resolved.kind, ""), RELEASE_KEY: stored_rules.get(f"{resolved.kind} release")}
