@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from byzflow.common import torch_internals
+from byzflow.common.blocking import find_running_loop
 from byzflow.learning.learner import Learner
 from byzflow.learning.optimizer import OptimizerStep, update_running_mean
 from byzflow.learning.placement import move_batch
@@ -82,11 +83,8 @@ class LearnerGroup:
 
     def update(self, learner: Learner, steps: int) -> asyncio.Future[Tensor] | Tensor:
         """Return the result of `learner.update(steps)`, as `gradient` does."""
-        try:
-            loop = asyncio.get_running_loop()
-        except RuntimeError:
-            return self._compute_alone(learner, steps)
-        if not self.can_join(learner):
+        loop = find_running_loop()
+        if loop is None or not self.can_join(learner):
             return self._compute_alone(learner, steps)
         if not self._pending:
             loop.call_soon(self._compute_pending)
