@@ -46,8 +46,6 @@ def read_samples(path: Path, options: ReadOptions) -> tuple[Samples, Samples | N
         return _read_files(path.parent, {Path(path.name): Path(path.name)}, _require_format(path), options), None
     except (DataError, SpecError) as error:
         raise DataError(sanitize_line(str(error))) from None  # it may quote a file
-    except MemoryError:
-        raise DataError(f"{path} does not fit into memory: use fewer samples or columns, or allow more") from None
 
 
 def _detect_format(path: Path) -> str:
@@ -80,11 +78,10 @@ def _read_folder(root: Path, options: ReadOptions) -> tuple[Samples, Samples | N
     train = _read_files(root, sets.get(TRAIN) or {file: file for file in files}, kind, options)
     notes, test, used = [], None, set(sets.get(TRAIN) or files)
     for name in (name for name in TEST if name in sets):
+        used |= sets[name].keys()
         if (test := _read_test_set(root, sets[name], kind, options, train)) is not None:
-            used |= sets[name].keys()
             break
         notes.append(f"{_find_set_name(list(sets[name]))} has no labels, so it is not the test set")
-        used |= sets[name].keys()
     if skipped := [file for file in files if file not in used]:
         notes.append(f"not used: {', '.join(list(dict.fromkeys(file.parts[0] for file in skipped))[:5])}")
     if kind == "image":

@@ -198,15 +198,11 @@ class _TextReader:
 
     def _remove_unlabelled_rows(self, chunk: list[Any], label: str, index: int) -> None:
         """Count the rows without a label, and remove them from the chunk. `index` is the place of the label."""
-        missing = self.layout.get_missing(label)
-        no_labels = NEVER_LABELS | missing
-        absent = set()
-        for cell in {row[index] for _, row in chunk}:
-            if cell.strip() in no_labels or cell.strip().casefold() in missing:
-                absent.add(cell)
+        cells = [row[index].strip() for _, row in chunk]
+        absent = _select_absent(set(cells), NEVER_LABELS, self.layout.get_missing(label))
         if absent:
-            self.unlabelled.update(row[index].strip() for _, row in chunk if row[index] in absent)
-            chunk[:] = [(line, row) for line, row in chunk if row[index] not in absent]
+            self.unlabelled.update(cell for cell in cells if cell in absent)
+            chunk[:] = [row for row, cell in zip(chunk, cells, strict=True) if cell not in absent]
 
     def _is_numeric(self, name: str) -> bool:
         """Return whether a column is one of numbers. Raises DataError for numbers with a few words among them."""
