@@ -155,11 +155,6 @@ class _Update:
         return source is Source.AGREEMENT and self.may_differ_in_size
 
 
-def count_rounds(state: Mapping[Any, Any]) -> int:
-    """Return the most rounds in which one sender of a state was compared."""
-    return max((int(entry["rounds"]) for _, entry in _iterate_senders(state, None)), default=0)
-
-
 def choose_coordinates(size: int) -> slice:
     """Return at most SAMPLE_COORDINATES at equal distances. All rounds use the same, so that they add up."""
     stride = -(-size // SAMPLE_COORDINATES)  # rounded up
@@ -295,16 +290,12 @@ def lacks_agreement(state: Mapping[Any, Any]) -> bool:
 
 def list_suspects(state: Mapping[Any, Any], members: Collection[Hashable] | None = None) -> dict[Any, str] | None:
     """Return the evidence against each suspect among the members; None if no sender was compared often enough."""
-    if count_rounds(state) < MIN_COMPARED_ROUNDS:
+    entries = {node: entry for node, entry in state.items() if node != ALL_SENDERS}
+    most_rounds = max((int(entry["rounds"]) for entry in entries.values()), default=0)
+    if most_rounds < MIN_COMPARED_ROUNDS:
         return None
-    return {node: entry["evidence"] for node, entry in _iterate_senders(state, members) if entry.get("is_suspect")}
-
-
-def _iterate_senders(state: Mapping[Any, Any], members: Collection[Hashable] | None) -> Iterator[tuple[Any, Any]]:
-    for node, entry in state.items():
-        is_member = members is None or node in members
-        if is_member and node != ALL_SENDERS:
-            yield node, entry
+    members = entries if members is None else members
+    return {node: entry["evidence"] for node, entry in entries.items() if node in members and entry.get("is_suspect")}
 
 
 def _find_median(claims: Sequence[float]) -> float:
