@@ -102,12 +102,13 @@ class _Update:
     norm: float
     length: float
     size: float
-    loss: float
     cosine: float
     median_cosine: float
     min_cosine: float
     """A lower cosine is evidence."""
     is_copy: bool
+    loss: float = 1.0
+    """It is 1 unless most senders report one, and for a loss that is NaN or well below the first round's median."""
     has_progress: bool = True
     """False if the run began at its optimum, so that the sum of its rounds has no meaning."""
     is_screened: bool = False
@@ -211,7 +212,7 @@ def judge_updates(
     peak_norm = max(common.get("peak norm", 0.0), comparison.median_norm)
     losses, loss_spread = _shift_losses(losses, common.get("loss spread"))
     first_loss = common.get("first loss") or _find_median(losses)
-    updates = _list_updates(comparison, sizes, _compare_losses(losses, first_loss))
+    updates = _list_updates(comparison, sizes)
     do_most_agree = median(comparison.cosines) > MIN_PROGRESS_COSINE
     has_progress = do_most_agree or not comparison.is_balanced or common.get("has progress", bool(common))
     repeats = changes.find_repeats(states, models, sample) if models else [False] * len(states)
@@ -223,7 +224,10 @@ def judge_updates(
         for state, update, loss in zip(states, updates, losses, strict=True):
             usual_loss = max(median_loss, first_loss)  # the others may reach 0
             update.has_extreme_loss = EXTREME_LOSS_RATIO * usual_loss < loss < math.inf
-            changes.track_loss(state, loss, _compare_claim(loss, median_loss), first_loss)
+            ratio = _compare_claim(loss, median_loss)
+            if loss > MIN_SHARE_OF_FIRST_LOSS * first_loss:
+                update.loss = ratio
+            changes.track_loss(state, loss, ratio, first_loss)
     _mark_size_effects(states, updates, sample, peak_norm)
     best_agreement = common.get("agreement", 0.0)
     if exclusions is not None:
@@ -328,24 +332,7 @@ def _shift_losses(losses: Sequence[float], spread: float | None) -> tuple[Sequen
     return [loss - middle + shifted_middle for loss in losses], spread
 
 
-def _compare_losses(losses: Sequence[float], first_loss: float) -> list[float]:
-    """Return each loss relative to the median; [] unless most senders report one.
-
-    A loss that is NaN, or well below `first_loss`, the median of the first round, counts as 1.
-    """
-    median_loss = _find_median(losses)
-    if not median_loss:
-        return []
-    ratios = []
-    for loss in losses:
-        if loss > MIN_SHARE_OF_FIRST_LOSS * first_loss:
-            ratios.append(_compare_claim(loss, median_loss))
-        else:
-            ratios.append(1.0)
-    return ratios
-
-
-def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequence[float]) -> list[_Update]:
+def _list_updates(comparison: Comparison, sizes: Sequence[float]) -> list[_Update]:
     median_size = _find_median(sizes)
     median_cosine = median(comparison.cosines)
     random_cosine = 1 / math.sqrt(comparison.coordinates)
@@ -354,9 +341,8 @@ def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequen
     for k, length in enumerate(comparison.lengths):
         norm = length * comparison.median_norm
         size = _compare_claim(sizes[k], median_size) if median_size else 1.0
-        loss = losses[k] if losses else 1.0
         cosine = comparison.cosines[k]
-        updates.append(_Update(norm, length, size, loss, cosine, median_cosine, min_cosine, comparison.copies[k]))
+        updates.append(_Update(norm, length, size, cosine, median_cosine, min_cosine, comparison.copies[k]))
     return updates
 
 

@@ -287,7 +287,9 @@ def test_a_sender_with_strong_evidence_is_suspect_only_from_its_third_round():
 
 
 def test_a_loss_below_three_fifths_of_the_first_is_not_compared():
-    assert suspects._compare_losses([1, 1, 1, 3, 4], first_loss=5) == [1, 1, 1, 1, 4]
+    before = {suspects.ALL_SENDERS: {"first loss": 5}}
+    states = suspects.judge_updates(np.eye(5), range(5), before, losses=[1, 1, 1, 3, 4])
+    assert [states[node]["loss"] for node in range(5)] == [1, 1, 1, 1, changes.add_to_mean(1, 4)]
 
 
 @pytest.mark.parametrize(("sizes", "is_excused"), [([2, 2, 7], [False] * 3), ([2, 3, 8], [True, False, True])])
