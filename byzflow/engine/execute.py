@@ -22,7 +22,7 @@ from torch import Tensor
 
 from byzflow.common.flat_arrays import read_plain_rows
 from byzflow.engine.array_passes import ArrayPasses
-from byzflow.engine.clamping import ClampedResult, measure_rows, sum_clamped_rows
+from byzflow.engine.clamping import measure_rows, sum_clamped_rows
 from byzflow.engine.declared_state import close_state, open_state
 from byzflow.engine.extras import check_stage_extras, convert_state_to_per_row, expand_state, select_extras
 from byzflow.engine.host_copies import copy_rows_to_host, move_tensors, needs_host_copy
@@ -256,7 +256,8 @@ def _run_clamped_mixing(
     state = close_state(call.operator, arguments, call.rows.n)
     if has_state(call.operator):
         state |= call.compute_state(call.operator, value, _StageInput(call.rows, None), call.rows)
-    return _report_clamped_result(call, rows, value, result, state, extras)
+    shares = None if result.weights is None else result.weights.numpy()[None]
+    return _build_aggregation(call, rows, value, shares, state, extras, result.distances)
 
 
 def _run_screened_mixing(
@@ -272,19 +273,8 @@ def _run_screened_mixing(
     value = rows.layout.restore(result.answer)
     if type(call.operator).remember is not Operator.remember:
         state |= call.compute_state(call.operator, value, _StageInput(call.rows, None), call.rows)
-    report = _report_clamped_result(call, rows, value, result, state, extras)
-    return replace(report, frozen=renumber_frozen(frozen, call.indices)) if frozen else report
-
-
-def _report_clamped_result(
-    call: Call, rows: AnyRows, value: Any, result: ClampedResult, state: Mapping[str, Any], extras: Mapping[str, Any]
-) -> Aggregation:
-    if result.weights is None or result.distances is None:
-        return _build_aggregation(call, rows, value, None, state, extras)
-    distances = torch.full((rows.n,), torch.inf, dtype=torch.float64)
-    distances[list(call.indices)] = result.distances
-    report = _build_aggregation(call, rows, value, result.weights.numpy()[None], state, extras)
-    return replace(report, distances=distances)
+    shares = None if result.weights is None else result.weights.numpy()[None]
+    return _build_aggregation(call, rows, value, shares, state, extras, result.distances, frozen)
 
 
 def _run_with_gram(
@@ -353,12 +343,11 @@ def _run_with_gram(
         for stage, stage_input, out in zip(stages, inputs, outputs, strict=True):
             state |= call.compute_state(stage, value, stage_input, out)
     if not audit:
-        return replace(_build_aggregation(call, rows, value, None, state, extras, frozen), dropped=tuple(dropped))
+        return _build_aggregation(call, rows, value, None, state, extras, None, frozen, tuple(dropped))
     if isinstance(last, CoordinateWise):
         influence = compute_row_weights(mixer.parts, mixer.mixing, columns, rule)
-    report = _build_aggregation(call, rows, value, influence, state, extras, frozen)
-    distances = _compute_result_distances(call, rows.n, inputs[0].gram, mixer.mixing)
-    return replace(report, distances=distances, dropped=tuple(dropped))
+    distances = _compute_result_distances(last, inputs[0].gram, mixer.mixing)
+    return _build_aggregation(call, rows, value, influence, state, extras, distances, frozen, tuple(dropped))
 
 
 def _add_sketches(stage: Mixing, gram: Gram, rows: AnyRows, sketches: Tensor | None) -> None:
@@ -370,22 +359,16 @@ def _add_sketches(stage: Mixing, gram: Gram, rows: AnyRows, sketches: Tensor | N
     gram.notes[SKETCH] = sketches.numpy()
 
 
-def _compute_result_distances(call: Call, n: int, gram: Gram | None, mixing: Floats | None) -> Tensor | None:
-    """Return the distances of the n input rows to the result; None if they are not known.
+def _compute_result_distances(last: Operator, gram: Gram | None, mixing: Floats | None) -> Tensor | None:
+    """Return the distances of the Gram's rows to the result; None if they are not known.
 
     They are known if the result is one combination of the input rows and extra vectors, and the Gram has all their
-    inner products. `mixing` then has one row, with a weight for each of them. A rejected row has the distance Inf.
+    inner products. `mixing` then has one row, with a weight for each of them.
     """
-    last = call.operator.parts[-1]
     is_mixing = isinstance(last, Mixing) and type(last).finish is Mixing.finish
     if not is_mixing or gram is None or gram.norms_only or mixing is None or mixing.shape != (1, gram.origin):
         return None
-    known_distances = gram.squared_distances_to(torch.from_numpy(mixing[0])).sqrt()
-    if len(known_distances) == n:
-        return known_distances
-    distances = torch.full((n,), torch.inf, dtype=torch.float64)
-    distances[list(call.indices)] = known_distances
-    return distances
+    return gram.squared_distances_to(torch.from_numpy(mixing[0])).sqrt()
 
 
 def _can_detect_nonfinite_in_result(rows: AnyRows) -> bool:
@@ -541,11 +524,14 @@ def _build_aggregation(
     shares: Floats | None,
     state: Mapping[str, Any],
     extras: Mapping[str, Any],
+    distances: Tensor | None = None,
     frozen: FrozenArrays = (),
+    dropped: FrozenArrays = (),
 ) -> Aggregation:
     """Return the `Aggregation`, with weights and state for all input `rows`. A rejected row has the weight 0.
 
     `shares` has a row for each output. Its first columns belong to the rows of `call`, and any others are dropped.
+    `distances` are those of the same rows. A rejected row gets the distance Inf.
     """
     rejected = tuple(sorted(set(range(rows.n)) - set(call.indices)))
     weights = None
@@ -555,13 +541,19 @@ def _build_aggregation(
             full = np.zeros((len(shares), rows.n))
             full[:, call.indices] = shares[:, : len(call.indices)]
         weights = torch.from_numpy(full[0] if len(full) == 1 else full)
+    if distances is not None and rejected:
+        known_distances = distances
+        distances = torch.full((rows.n,), torch.inf, dtype=torch.float64)
+        distances[list(call.indices)] = known_distances
     return Aggregation(
         value=value,
         operator=str(call.operator),
         n=len(call.indices),
         weights=weights,
+        distances=distances,
         rejected=rejected,
         bound_exceeded=call.bound is not None and len(rejected) > call.bound,
         state=expand_state(call.operator, state, call.indices, rows.n, extras),
         frozen=renumber_frozen(frozen, call.indices),
+        dropped=dropped,
     )
