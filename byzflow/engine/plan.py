@@ -118,9 +118,7 @@ def estimate_plan(operator: Operator, n: int, d: int, dtype: torch.dtype = torch
 def _time_columns(operator: CoordinateWise, n: int, d: int) -> float:
     """Return the seconds that `columns` takes for d coordinates, from a trial on a few of them."""
     sample = torch.randn(n, TIMED_COORDINATES, generator=torch.Generator().manual_seed(0))
-    start = time.perf_counter()
-    operator.columns(sample)
-    return (time.perf_counter() - start) * d / TIMED_COORDINATES
+    return _measure_best_seconds(lambda: operator.columns(sample), repeats=1) * d / TIMED_COORDINATES
 
 
 def _count_comparators(operator: CoordinateWise, n: int) -> float:
