@@ -191,18 +191,16 @@ class _Parser:
                     if (preset := self.parse_word("a preset's name", may_be_quoted=True)) not in PRESETS:
                         raise UnknownOperator(preset, PRESETS, "preset")
                     defaults = cls.presets.get(preset, {})
-                    if not self.is_next_mark(")"):
-                        self.expect_mark(",")
-                    continue
-                if name not in by_name:
+                elif name not in by_name:
                     hint = f"write {cls.name}(f={name})" if name.isdecimal() and "f" in by_name else ""
                     if name in get_extra_names(cls):  # type: ignore[arg-type]  # classes do hash
                         hint = f"it is an argument of the call, as in {cls.name}(...)(updates, {name}=...)"
                     raise SpecError(f"{cls.name} has no parameter {name!r}; {hint or suggest_names(name, by_name)}")
-                if name in values:
+                elif name in values:
                     raise SpecError(f"{cls.name}: {name} is given twice in {self.spec!r}")
-                self.expect_mark("=")
-                values[name] = self.parse_value(cls, by_name[name], depth)
+                else:
+                    self.expect_mark("=")
+                    values[name] = self.parse_value(cls, by_name[name], depth)
                 if not self.is_next_mark(")"):
                     self.expect_mark(",")
         return build_operator(cls, {**defaults, **values}, self.f)
