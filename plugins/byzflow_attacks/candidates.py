@@ -41,6 +41,7 @@ from byzflow_attacks.directions import compute_combination_norm
 
 NUM_SAMPLED_COORDINATES = 1 << 10
 NUM_REFINED_PEAKS = 5  # maxima that are refined at a time
+NUM_REFINEMENTS, NUM_PARENTS = 3, 2  # of `search_by_variation`
 Search = Generator[Tensor, Sequence[float], Tensor]
 """Yields the weights of rows to try, (rows, num_points), and is sent their damages. Returns the best weights."""
 
@@ -465,6 +466,24 @@ def search_maximum(
     best = max(values.values())
     ties: list[float] = [u for u, v in values.items() if v >= best - 1e-9 * abs(best)]
     return min(ties, key=lambda u: (u < 0, abs(u)))
+
+
+def search_by_variation(
+    rows_at: Callable[[Tensor], Tensor], tries: Tensor, vary: Callable[[Tensor, float], Tensor], count: int
+) -> Search:
+    """Search `rows_at(tries)`. Each refinement adds `count` tries by `vary(best ones, step)`, and halves the step."""
+    damages = list((yield rows_at(tries)))
+    for refinement in range(NUM_REFINEMENTS):
+        parents = tries[_rank_damages(damages)[torch.arange(count) % NUM_PARENTS]]
+        children = vary(parents, 0.5**refinement)
+        tries = torch.cat([tries, children])
+        damages += yield rows_at(children)
+    return rows_at(tries[_rank_damages(damages)[0]])
+
+
+def _rank_damages(damages: list[float]) -> Tensor:
+    """Return the places of the damages, the largest first and NaN last."""
+    return torch.tensor(damages, dtype=torch.float64).nan_to_num(-torch.inf).argsort(descending=True, stable=True)
 
 
 def bisect_largest_true(predicate: Callable[[float], bool], high: float, tolerance: float = 1e-5) -> float:

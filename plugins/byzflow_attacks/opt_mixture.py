@@ -9,9 +9,8 @@ import torch
 from torch import Tensor
 
 from byzflow.operators import param, seeded
-from byzflow_attacks.candidates import Candidates, Search, SearchingAttack
+from byzflow_attacks.candidates import NUM_REFINEMENTS, Candidates, Search, SearchingAttack, search_by_variation
 
-NUM_REFINEMENTS, NUM_PARENTS = 3, 2
 # The unit is the spread of the honest updates.
 MIN_LOG2_RADIUS, MAX_LOG2_RADIUS = -1.0, 3.0
 
@@ -40,13 +39,7 @@ class OptMixture(SearchingAttack):
         count = self.evaluations // (NUM_REFINEMENTS + 2)
         radii = torch.logspace(MIN_LOG2_RADIUS, MAX_LOG2_RADIUS, 2 * count, base=2, dtype=torch.float64)
         offsets = draws.draw_starts(2 * count) * radii[:, None]
-        damages = list((yield mean + offsets))
-        for refinement in range(NUM_REFINEMENTS):
-            parents = offsets[_rank_damages(damages)[torch.arange(count) % NUM_PARENTS]]
-            children = draws.vary_offsets(parents, 0.5**refinement)
-            offsets = torch.cat([offsets, children])
-            damages += yield mean + children
-        return mean + offsets[_rank_damages(damages)[0]]
+        return search_by_variation(lambda offset: mean + offset, offsets, draws.vary_offsets, count)
 
 
 class _Directions:
@@ -80,8 +73,3 @@ class _Directions:
         """Return the weights of combinations of unit length; 0 for one without a length."""
         norms = ((weights @ self.products) * weights).sum(1, keepdim=True).sqrt()
         return (weights * (self.unit / norms)).nan_to_num(0, 0, 0)
-
-
-def _rank_damages(damages: list[float]) -> Tensor:
-    """Return the places of the damages, the largest first and NaN last."""
-    return torch.tensor(damages, dtype=torch.float64).nan_to_num(-1).argsort(descending=True, stable=True)

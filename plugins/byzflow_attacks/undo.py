@@ -15,9 +15,8 @@ from byzflow.layout import Flat, create_on_cpu
 from byzflow.operators import Operator, Step, param, seeded
 from byzflow.poisoning import CourseAttack
 from byzflow.rows import AnyRows, Mixed, Rows
-from byzflow_attacks.candidates import Candidates, Search, SearchingAttack
+from byzflow_attacks.candidates import NUM_REFINEMENTS, Candidates, Search, SearchingAttack, search_by_variation
 
-NUM_REFINEMENTS, NUM_PARENTS = 3, 2
 # The unit is the median honest norm. The reach is limited, since a rule without a bound would reward any norm.
 MIN_LOG2_PUSH, MAX_LOG2_PUSH = -1.0, 3.0
 MAX_REACH = 20.0
@@ -68,13 +67,7 @@ class UndoingAttack(SearchingAttack, CourseAttack):
         draws = _Draws(candidates, seeded(0, self.name, 0))
         count = self.evaluations // (NUM_REFINEMENTS + 3)
         tries = draws.list_starts(self.evaluations - NUM_REFINEMENTS * count)
-        movements = list((yield tries))
-        for refinement in range(NUM_REFINEMENTS):
-            parents = tries[_rank_movements(movements)[torch.arange(count) % NUM_PARENTS]]
-            children = draws.vary_tries(parents, 0.5**refinement)
-            tries = torch.cat([tries, children])
-            movements += yield children
-        return tries[_rank_movements(movements)[0]]
+        return search_by_variation(lambda weights: weights, tries, draws.vary_tries, count)
 
 
 @dataclass(frozen=True)
@@ -168,8 +161,3 @@ class _Draws:
 
     def _draw_normal(self, *shape: int) -> Tensor:
         return torch.randn(shape, generator=self.generator, dtype=torch.float64)
-
-
-def _rank_movements(movements: list[float]) -> Tensor:
-    """Return the places of the movements, the largest first and NaN last."""
-    return torch.tensor(movements, dtype=torch.float64).nan_to_num(-torch.inf).argsort(descending=True, stable=True)
