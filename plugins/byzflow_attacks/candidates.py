@@ -175,9 +175,12 @@ class Candidates:
         small = self.gram.mixed(torch.cat([honest, weights.unsqueeze(0)]))
         rest = range(h + 1 + len(self.vectors), small.origin + 1)
         index = torch.tensor([*range(h), *[h] * self.f, *rest])  # the f rows are equal to the last bit
-        all_weights = torch.cat([honest, weights.expand(self.f, -1)])
-        source = Mixed([self.rows, *self.vectors], all_weights)
-        return Gram(small.inner[index][:, index], self.n, self.counts, source=source)
+        return Gram(small.inner[index][:, index], self.n, self.counts, source=self._mix_poisoned_rows(weights))
+
+    def _mix_poisoned_rows(self, weights: Tensor) -> Mixed:
+        """Return the honest rows and f rows of these weights, which are computed when they are read."""
+        honest = torch.eye(self.rows.n, self.num_points, dtype=torch.float64)
+        return Mixed([self.rows, *self.vectors], torch.cat([honest, weights.expand(self.f, -1)]))
 
     def _compute_aggregator_weights(self, gram: Gram) -> Tensor | None:
         """Return the (m, p - 1) weights of the aggregator on the poisoned rows; None if it starts coordinate-wise."""
@@ -199,7 +202,7 @@ class Candidates:
         if isinstance(self.stages[-1], ClampedMixing):  # its fences depend on the number of coordinates
             return self._measure_rows(self._build_sent_rows(weights))
         if not self.is_gram_based and (self.aggregator.needs_matrices or knows_loss):
-            return self._measure_on_whole_rows(weights)
+            return self._measure_rows(self._mix_poisoned_rows(weights))  # it cannot run on a sample of coordinates
         if not self.is_gram_based:
             return self._measure_on_sample(self._apply_aggregator, weights)
         gram = self._build_poisoned_gram(weights)
@@ -302,12 +305,6 @@ class Candidates:
         """Return the number of sampled coordinates in each layer that has some."""
         layout = self.rows.layout
         return [len(indices) for _, indices, _ in layout.places(_sample_coordinate_indices(layout.d))]
-
-    def _measure_on_whole_rows(self, weights: Tensor) -> float:
-        """Return the damage to an aggregator that cannot run on a sample of coordinates."""
-        honest = torch.eye(self.rows.n, self.num_points, dtype=torch.float64)
-        poisoned = Mixed([self.rows, *self.vectors], torch.cat([honest, weights.expand(self.f, -1)]))
-        return self._measure_rows(poisoned)
 
     def _measure_rows(self, poisoned: AnyRows) -> float:
         """Return the damage of these whole rows. An attacker that lacks the server's loss guesses it."""
