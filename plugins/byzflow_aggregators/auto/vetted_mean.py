@@ -94,6 +94,8 @@ class VettedMean(ScreenedMean):
     readmission: ClassVar[float] = 0.5  # type: ignore[misc]
     per_row: ClassVar[tuple[str, ...]] = (*ScreenedMean.per_row, "reported_examples")
     _harm_state: ClassVar[str] = "harm_score"
+    _stretch_state: ClassVar[str] = "latest_stretch"
+    _allows_loss_test: ClassVar[bool] = True
     harm_score = sender_state()
     slowness_score = sender_state()
     harmful_rounds = sender_state()
@@ -217,10 +219,6 @@ class VettedMean(ScreenedMean):
         return "own_effect" if self.judge_samples else ""
 
     @property
-    def _stretch_state(self) -> str:
-        return "latest_stretch"
-
-    @property
     def _uses_reported_examples(self) -> bool:
         return self.stretch
 
@@ -286,10 +284,6 @@ class VettedMean(ScreenedMean):
         is_decisive = state.harm_score - state.slowness_score > harm_scores.DECISIVE_SCORE  # slowness is no fault
         is_confirmed = is_steady and is_decisive and entry[exclusion.SCORE] > exclusion.RETURN_SCORE
         return make_exclusion(Source.VALIDATION, is_confirmed, agreement=float(entry[exclusion.AGREEMENT]), **harm)
-
-    @property
-    def _allows_loss_test(self) -> bool:
-        return True
 
     def _report_server_loss(self, state: VettedState[Any]) -> LossReport:
         warning = MISMATCH if state.is_mismatched else ""
