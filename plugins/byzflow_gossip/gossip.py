@@ -8,9 +8,9 @@ from typing import ClassVar
 import numpy as np
 
 from byzflow.bounds import Bounds
-from byzflow.gram import Gram
+from byzflow.gram import Floats, Gram
 from byzflow.operators import Measures
-from byzflow_gossip.reference import DifferenceMixing, Floats
+from byzflow_gossip.reference import DifferenceMixing
 
 
 @dataclass(frozen=True)

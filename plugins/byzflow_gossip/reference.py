@@ -16,11 +16,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.errors import ExtraError, SpecError
-from byzflow.gram import Gram
+from byzflow.gram import Floats, Gram
 from byzflow.operators import Measures, Mixing, faults, param
 from byzflow.rows import AnyRows
 
-Floats = NDArray[np.float64]
 CANCELLATION_THRESHOLD = 1e-9
 """Squared distance of two rows, relative to their squared sizes, below which rounding has destroyed much of it.
 

@@ -8,8 +8,8 @@ from typing import ClassVar
 import numpy as np
 
 from byzflow.bounds import Bounds
-from byzflow.gram import take_in_order
-from byzflow_gossip.reference import WEIGHT_SUM_TOLERANCE, BoundedWeightMixing, Floats, compute_clip_factors
+from byzflow.gram import Floats, take_in_order
+from byzflow_gossip.reference import WEIGHT_SUM_TOLERANCE, BoundedWeightMixing, compute_clip_factors
 
 
 @dataclass(frozen=True)
