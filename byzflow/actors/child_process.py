@@ -66,10 +66,10 @@ def make_thread_variables(threads: int) -> dict[str, str]:
 def preload_workers() -> None:
     """Load torch for later `process:` workers in the background, while this process imports it too."""
     if system.can_fork() and "torch" not in sys.modules:
-        from byzflow.actors.template import preload_template
+        from byzflow.actors.template import start_template
 
         with suppress(OSError):  # the start of the workers reports it
-            preload_template(make_thread_variables(1))
+            start_template(**make_thread_variables(1))
 
 
 def reap_child(process: ChildProcess) -> int:

@@ -100,11 +100,11 @@ def fork(
         fds = [child_end.fileno(), status_writer.fileno(), spec_file.fileno(), 1, 2]
         try:
             try:
-                socket.send_fds(_start_template(**environment), [b"+"], fds)
+                socket.send_fds(start_template(**environment), [b"+"], fds)
             except (BrokenPipeError, ConnectionResetError):  # the template was killed
-                _start_template.cache_clear()
+                start_template.cache_clear()
                 try:
-                    socket.send_fds(_start_template(**environment), [b"+"], fds)
+                    socket.send_fds(start_template(**environment), [b"+"], fds)
                 except (BrokenPipeError, ConnectionResetError):  # it ended before it could read
                     raise ActorError(NOT_STARTED) from None
         except BaseException:
@@ -114,13 +114,8 @@ def fork(
     return Forked(status_reader), parent_end
 
 
-def preload_template(environment: Mapping[str, str]) -> None:
-    """Let the template for these variables load in the background."""
-    _start_template(**environment)
-
-
 @cache
-def _start_template(**environment: str) -> socket.socket:
+def start_template(**environment: str) -> socket.socket:
     """Start a template with these variables, which libraries read when they are loaded. Return its socket."""
     parent_end, template_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     atexit.register(parent_end.close)
@@ -135,7 +130,7 @@ def _start_template(**environment: str) -> socket.socket:
 
 
 if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_start_template.cache_clear)  # a template serves one owner
+    os.register_at_fork(after_in_child=start_template.cache_clear)  # a template serves one owner
 
 
 # ------------------------------------------------------------------------------------------ inside the template

@@ -17,7 +17,7 @@ import pytest
 import torch
 
 from byzflow.actors.process import ProcessBackend
-from byzflow.actors.template import _start_template, fork
+from byzflow.actors.template import fork, start_template
 from byzflow.errors import ActorError
 from tests.forked import list_forks, list_templates
 
@@ -85,7 +85,7 @@ def test_a_killed_template_is_replaced() -> None:
 def test_files_that_a_library_left_open_are_not_kept_open(monkeypatch: pytest.MonkeyPatch) -> None:
     reader, inheritable_end = socket.socketpair()
     inheritable_end.set_inheritable(True)
-    _start_template.cache_clear()
+    start_template.cache_clear()
     call_on_new_workers(os.getpid)
     inheritable_end.close()
     reader.settimeout(300)
@@ -105,13 +105,13 @@ def test_a_process_that_exits_at_once_reports_its_code() -> None:
 @pytest.mark.slow
 def test_a_template_that_cannot_load_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/bin/false")
-    _start_template.cache_clear()
+    start_template.cache_clear()
     with pytest.raises(ActorError, match=r"process.*not be started"):
         call_on_new_workers(os.getpid)
-    _start_template.cache_clear()
+    start_template.cache_clear()
     gone, other = socket.socketpair()
     with gone, other:
         gone.shutdown(socket.SHUT_WR)  # as if it had ended before its first order
-        monkeypatch.setattr("byzflow.actors.template._start_template", cache(lambda **environment: gone))
+        monkeypatch.setattr("byzflow.actors.template.start_template", cache(lambda **environment: gone))
         with pytest.raises(ActorError, match=r"process.*not be started"):
             fork("os:getpid", socket.SOCK_STREAM)
