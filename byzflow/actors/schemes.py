@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from importlib import import_module
+from pkgutil import resolve_name
 from typing import Any
 
 from byzflow.actors.backend import Backend
@@ -30,8 +30,7 @@ def resolve(backend: str | Backend | Callable[[], Backend], **options: Any) -> B
     url = backend if ":" in backend else f"{backend}:"
     scheme = url.partition(":")[0]
     if scheme in BUILT_IN:
-        module, _, name = BUILT_IN[scheme].partition(":")
-        backend_class: type[Backend] = getattr(import_module(module), name)
+        backend_class: type[Backend] = resolve_name(BUILT_IN[scheme])
         return backend_class.from_url(url, **options)
     from byzflow.registry.plugins import installed
 

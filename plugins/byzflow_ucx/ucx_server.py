@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
 import msgspec
@@ -131,7 +131,5 @@ async def _forward_refusals(reports: AsyncIterator[Report], on_refusal: Callable
 
 
 async def _wait_until_closed(link: Link) -> None:
-    try:
+    with suppress(LinkClosed):
         await link.recv()  # no frame is expected here
-    except LinkClosed:
-        return
