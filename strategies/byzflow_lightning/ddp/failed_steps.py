@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from contextlib import nullcontext
 from logging import getLogger
 from secrets import randbits
@@ -10,6 +9,7 @@ from typing import Any, NoReturn
 
 import torch
 
+from byzflow.aggregation.participation import LogBackoff
 from byzflow.common.name_lists import join_names
 from byzflow.errors import ByzflowError, format_error
 from byzflow.verdicts.ranks import CHECK_TRAINING
@@ -44,11 +44,10 @@ class FailureHandler:
         self._failed_steps = 0  # in a row, with an error on this rank
         self._skipped_steps = 0  # in a row
         self._had_usable_rank = False  # in any of them
-        self._failed_evaluations = 0
         self._returned_none = False  # whether the last training_step returned None, which Lightning allows
         self._has_loss = False  # whether a micro-batch has had a loss since the last step of an optimizer
         self._awaits_loss = False  # whether the gradient is unusable only because none has
-        self._error_counts: Counter[type] = Counter()
+        self._log_backoff = LogBackoff()
         run_id = run.gather_counts(randbits(48))[0]  # that of rank 0; the store may hold keys of an earlier run
         self.collectives = StepCollectives(run_id, may_skip_steps=not is_sharded)
 
@@ -219,9 +218,7 @@ class FailureHandler:
 
         Rank 0 reports each error later.
         """
-        self._error_counts[type(error)] += 1
-        is_power_of_two = self._error_counts[type(error)].bit_count() == 1
-        if is_power_of_two:
+        if self._log_backoff.should_log(type(error)):
             log.warning("rank %d skips a step after %s", self._strategy.global_rank, format_error(error))
 
     def _raise_if_error_lasts(self, error: Exception) -> None:
@@ -304,9 +301,7 @@ class FailureHandler:
         if isinstance(error, Exception):
             self._raise_if_error_lasts(error)
             self.run.note_failure(error)
-            self._failed_evaluations += 1
-            is_power_of_two = self._failed_evaluations.bit_count() == 1
-            if is_power_of_two:
+            if self._log_backoff.should_log("evaluation"):
                 log.warning("rank %d has no metrics of a batch: %s", self._strategy.global_rank, format_error(error))
         elif missing is not None:
             self.run.note_failure()
