@@ -6,7 +6,7 @@ import random
 import sys
 from argparse import Namespace
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
 from inspect import unwrap
@@ -110,12 +110,7 @@ class _Snapshot:
         self.modules: list[nn.Module] = []
         self._seed = seed
         self._seen: dict[int, Any] = {}
-        self._undo_steps: list[Callable[[], Any]] = []
-        stack.callback(self._restore)
-
-    def _restore(self) -> None:
-        for undo in reversed(self._undo_steps):
-            undo()
+        self._stack = stack
 
     def add_value(self, value: Any, depth: int) -> None:
         if isinstance(value, ATOMS) or id(value) in self._seen or depth > MAX_DEPTH:
@@ -125,16 +120,16 @@ class _Snapshot:
         if isinstance(value, nn.Module):
             self._add_module(value)
         elif isinstance(value, dict):
-            self._undo_steps.append(partial(_restore_dict, value, dict(value)))
+            self._stack.callback(_restore_dict, value, dict(value))
             items = value.values()
         elif isinstance(value, list | set | deque):
-            self._undo_steps.append(partial(_restore_items, value, list(value)))
+            self._stack.callback(_restore_items, value, list(value))
             items = value
         elif isinstance(value, tuple):
             items = value
         elif isinstance(value, np.ndarray):
             if value.flags.writeable and value.nbytes <= MAX_ARRAY_BYTES:
-                self._undo_steps.append(partial(np.copyto, value, value.copy()))
+                self._stack.callback(np.copyto, value, value.copy())
         elif isinstance(value, random.Random | np.random.RandomState | np.random.Generator | torch.Generator):
             self._seed_generator(value)
         elif isinstance(value, Iterator):
@@ -153,7 +148,7 @@ class _Snapshot:
         tables: list[Any] = [attributes, torch_internals.get_children(module)]
         tables += [torch_internals.get_own_parameters(module), torch_internals.get_own_buffers(module)]
         for table in tables:
-            self._undo_steps.append(partial(_restore_dict, table, dict(table)))
+            self._stack.callback(_restore_dict, table, dict(table))
         for child in module.children():
             self.add_value(child, 0)
         for name in attributes.keys() - _list_base_attributes():
@@ -170,28 +165,28 @@ class _Snapshot:
         for name in forward.__code__.co_names:
             owners = [base for base in module_class.__mro__ if name in vars(base) and _is_user_class(base)]
             for owner in owners[:1]:
-                self._undo_steps.append(partial(_restore_attribute, owner, name, vars(owner)[name]))
+                self._stack.callback(_restore_attribute, owner, name, vars(owner)[name])
                 self.add_value(vars(owner)[name], 1)
             if name in forward.__globals__:
-                self._undo_steps.append(partial(forward.__globals__.update, {name: forward.__globals__[name]}))
+                self._stack.callback(forward.__globals__.update, {name: forward.__globals__[name]})
                 self.add_value(forward.__globals__[name], 1)
         for cell in forward.__closure__ or ():
             with suppress(ValueError):  # it is empty
-                self._undo_steps.append(partial(setattr, cell, "cell_contents", cell.cell_contents))
+                self._stack.callback(setattr, cell, "cell_contents", cell.cell_contents)
                 self.add_value(cell.cell_contents, 1)
 
     def _seed_generator(self, generator: Any) -> None:
         if isinstance(generator, np.random.Generator):
             bits = generator.bit_generator
-            self._undo_steps.append(partial(setattr, bits, "state", bits.state))
+            self._stack.callback(setattr, bits, "state", bits.state)
             bits.state = type(bits)(self._seed).state
         elif isinstance(generator, torch.Generator):  # `operations` draws from the global one instead
-            self._undo_steps.append(partial(generator.set_state, generator.get_state()))
+            self._stack.callback(generator.set_state, generator.get_state())
         elif isinstance(generator, np.random.RandomState):
-            self._undo_steps.append(partial(generator.set_state, generator.get_state()))
+            self._stack.callback(generator.set_state, generator.get_state())
             generator.seed(self._seed)
         elif not isinstance(generator, random.SystemRandom):
-            self._undo_steps.append(partial(generator.setstate, generator.getstate()))
+            self._stack.callback(generator.setstate, generator.getstate())
             generator.seed(self._seed)
 
 
