@@ -22,7 +22,7 @@ from byzflow_lightning.reducer.exchange import collectives
 from byzflow_lightning.reducer.exchange.placements import BucketPlacer, aggregate_placed
 from byzflow_lightning.reducer.exchange.rank_history import BackwardAggregation
 from byzflow_lightning.reducer.gathers import round_up_to_multiple
-from byzflow_lightning.reducer.step_audit import StepAudit
+from byzflow_lightning.reducer.step_audit import StepAudit, rejects_all_ranks
 
 
 @dataclass
@@ -87,15 +87,12 @@ class Overlap:
         try:
             self.audit = StepAudit.of(self._aggregate_buckets(buckets), time.perf_counter() - start)
         except RowsError:
-            self.aggregate.states[0] = state
             self.audit = StepAudit.of_none(self.group.size())
+        if self.audit.skipped:
+            self.aggregate.states[0] = state
+            filler = torch.inf if rejects_all_ranks(self.audit) else 0.0  # 0 if too few ranks had a usable gradient
             for bucket in buckets:
-                bucket.buffer.fill_(torch.inf)
-        else:
-            if self.audit.skipped:  # too few ranks had a usable gradient
-                self.aggregate.states[0] = state
-                for bucket in buckets:
-                    bucket.buffer.zero_()
+                bucket.buffer.fill_(filler)
         for bucket in buckets:
             bucket.result.set_result(bucket.buffer)
 
