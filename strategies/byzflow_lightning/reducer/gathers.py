@@ -109,6 +109,13 @@ def transpose_on_host(rows: Tensor, group: dist.ProcessGroup, device: torch.devi
     return received.cpu()
 
 
+def gather_over_replicas(table: Tensor, mesh: Any, device: torch.device) -> Tensor:
+    """Return the rows of all replicas of a hybrid mesh, by ascending rank. Every rank must call this."""
+    tables = gather_on_host(table.flatten(), mesh.get_group(0), device)
+    gathered: Tensor = tables.view(-1, table.shape[1])[mesh.mesh.cpu().flatten().argsort()]
+    return gathered
+
+
 def gather_on_first_host(local: Tensor, group: dist.ProcessGroup, device: torch.device) -> Tensor | None:
     """Return the same as `gather_on_host` on the group's lowest global rank. The others get None, with less work."""
     ranks = dist.get_process_group_ranks(group)

@@ -25,7 +25,7 @@ from byzflow_lightning.reducer.exchange.placements import aggregate_placed, list
 from byzflow_lightning.reducer.exchange.rank_history import BackwardAggregation
 from byzflow_lightning.reducer.exchange.reduction import RankStatus, Reduction
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device, get_device_mesh
-from byzflow_lightning.reducer.gathers import all_gather_rows, gather_on_host, round_up_to_multiple
+from byzflow_lightning.reducer.gathers import all_gather_rows, gather_over_replicas, round_up_to_multiple
 from byzflow_lightning.reducer.step_audit import StepAudit, is_mostly_padding
 
 Chunks = Sequence[tuple[str, int]]
@@ -155,8 +155,7 @@ class ShardReducer:
             table[:, 1] = 1
             table[:, 2] = self.group.size()
         if (mesh := self.hybrid_mesh) is not None:
-            table = gather_on_host(table.flatten(), mesh.get_group(0), self.device)
-            table = table.view(-1, 3)[mesh.mesh.cpu().flatten().argsort()]
+            table = gather_over_replicas(table, mesh, self.device)
             table[:, 0] /= mesh.size(0)
         rejected = tuple(table[:, 1].nonzero().flatten().tolist())
         if len(rejected) == len(table):

@@ -53,7 +53,7 @@ from byzflow_lightning.reducer.faults.rank_statistics import (
     keep_first_findings,
 )
 from byzflow_lightning.reducer.fsdp import get_compute_device
-from byzflow_lightning.reducer.gathers import gather_on_first_host, gather_on_host
+from byzflow_lightning.reducer.gathers import gather_on_first_host, gather_on_host, gather_over_replicas
 from byzflow_lightning.reducer.step_audit import (
     DATA_ENDED,
     EXCUSES,
@@ -458,7 +458,7 @@ class ReductionMonitor:
     def _judge_histories(self, ranks: tuple[int, ...], audit: StepAudit, group: Any, source: object) -> list[Finding]:
         assert self._histories is not None
         if hasattr(group, "mesh"):
-            table = self._join_replicas(self._histories.pop_table(group.size(1)), group)
+            table = gather_over_replicas(self._histories.pop_table(group.size(1)), group, self._device)
         else:
             table = self._histories.pop_table(len(ranks))
         if audit.skipped or not self.fault_log.is_writer:
@@ -504,13 +504,7 @@ class ReductionMonitor:
             parts = gather_on_first_host(part, group, self._device)
             return None if parts is None else join_evidence(distances, parts)
         table = join_evidence(distances, gather_on_host(part, shard_group, self._device))
-        return self._join_replicas(table, group)
-
-    def _join_replicas(self, table: Tensor, mesh: Any) -> Tensor:
-        """Return the rows of all replicas, by ascending rank. Every rank must call this."""
-        tables = gather_on_host(table.flatten(), mesh.get_group(0), self._device)
-        gathered: Tensor = tables.view(-1, table.shape[1])[mesh.mesh.cpu().flatten().argsort()]
-        return gathered
+        return gather_over_replicas(table, group, self._device)
 
     def _explain_rejections(
         self, ranks: tuple[int, ...], causes: dict[int, str], is_scaled: bool, audit: StepAudit
