@@ -26,7 +26,7 @@ def open_step_loss(
     """
     parameters, rates = worker_step.get_trainable_parameters(module), _get_learning_rates(optimizers)
     start = {name: parameter.detach().clone() for name, parameter in parameters.items() if id(parameter) in rates}
-    modes = [(layer, layer.training) for layer in module.modules()]
+    logs = worker_step.WorkerLogs(module)
 
     @torch.no_grad()
     def compute_loss(gradient: Mapping[str, Tensor]) -> Any:
@@ -36,13 +36,11 @@ def open_step_loss(
             return server_loss(module)
 
     try:
-        for layer, _ in modes:
-            layer.training = False
-        with worker_step.WorkerLogs(module).capture_logs(should_record=False):
+        with worker_step.preserve_training_modes(module), logs.capture_logs(should_record=False):
+            for layer in module.modules():
+                layer.training = False
             yield compute_loss
     finally:
-        for layer, was_training in modes:
-            layer.training = was_training
         with torch.no_grad():
             for name, weights in start.items():
                 parameters[name].copy_(weights)

@@ -75,6 +75,17 @@ def preserve_buffers(module: nn.Module) -> Iterator[None]:
                 buffer.copy_(old)
 
 
+@contextmanager
+def preserve_training_modes(module: nn.Module) -> Iterator[None]:
+    """Restore the mode of each layer at the end of the block. A Trainer leaves frozen layers in evaluation mode."""
+    modes = [(layer, layer.training) for layer in module.modules()]
+    try:
+        yield
+    finally:
+        for layer, was_training in modes:
+            layer.training = was_training
+
+
 class WorkerLogs:
     """Values that a module logs for several workers, combined into one: their mean, or as `reduce_fx` says."""
 

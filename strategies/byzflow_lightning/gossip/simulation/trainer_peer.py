@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
@@ -23,6 +22,7 @@ from byzflow_lightning import internals
 from byzflow_lightning.flower.silent_trainers import TrainerFactory, discard_output, silence
 from byzflow_lightning.gossip.simulation.paused_fit import PausedFit, find_loader_generators, is_datamodule
 from byzflow_lightning.gossip.simulation.state_tree import decode_state_tree, encode_state_tree
+from byzflow_lightning.virtual_workers.worker_step import preserve_training_modes
 
 PAIR_BATCH_SIZE = 64
 
@@ -137,7 +137,7 @@ class TrainerPeer(LearnerNode):
         original = self.get_parameters()
         try:
             self._write_parameters(model)
-            with self._preserve_training_modes(), self._fit.trainer.precision_plugin.train_step_context():
+            with preserve_training_modes(self.learner.module), self._fit.trainer.precision_plugin.train_step_context():
                 return self.learner.loss(self.learner.last_batch)
         finally:
             self._write_parameters(original)
@@ -149,18 +149,8 @@ class TrainerPeer(LearnerNode):
         """Return the metrics of `forward` on the test data."""
         if self.test is None:
             return {}
-        with self._preserve_training_modes():
+        with preserve_training_modes(self.learner.module):
             return self.learner.evaluate(_move_test_data(self.test, self._parameters[0], self._fit.trainer))
-
-    @contextmanager
-    def _preserve_training_modes(self) -> Iterator[None]:
-        """A Trainer leaves frozen layers in evaluation mode, so restore the mode of each layer."""
-        modes = [(layer, layer.training) for layer in self.learner.module.modules()]
-        try:
-            yield
-        finally:
-            for layer, training in modes:
-                layer.training = training
 
     def finish(self) -> None:
         """End the fit with its last hooks, such as `on_train_end`."""
