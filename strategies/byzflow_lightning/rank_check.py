@@ -240,6 +240,6 @@ if __name__ == "__main__":
     try:
         _run_rank(Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]), list(map(torch.device, sys.argv[4:])))
     except Exception as error:
-        print(" ".join(format_error(error).split()), flush=True)  # the command shows the last line
+        print(format_error(error), flush=True)  # the command shows the last line
         os._exit(1)
     os._exit(0)  # gloo's threads can abort an ordinary exit

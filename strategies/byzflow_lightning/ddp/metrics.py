@@ -309,8 +309,7 @@ class LoggedMetrics:
 
     def _combine_sums(self, values: list[float], last: float | None, is_monitored: bool) -> float:
         """Return the sum over the ranks. If it controls the run, or with "trimmed", it is n times a trimmed mean."""
-        controls_run = self.f > 0 and is_monitored
-        if not controls_run and self.rule != "trimmed":
+        if not is_monitored and self.rule != "trimmed":
             return sum_robustly(values, self.n, self.f)
         last_of_one_rank = None if last is None else last / self.n
         return combine_robustly(values, self.n, self.f, "sum", last_of_one_rank)

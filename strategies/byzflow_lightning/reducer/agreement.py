@@ -54,13 +54,10 @@ class Agreement:
             if first >= (topic, metric):
                 return [message[2] if message[:2] == first else {} for message in messages]
 
-    def gather(self, number: float) -> list[float]:
-        """Return one number of each rank, NaN for a malformed message. Every rank must call this."""
-        return [numbers.get("", math.nan) for numbers in self.exchange({"": float(number)})]
-
     def gather_counts(self, number: int) -> list[int]:
         """Return a count of each rank, 0 for a rank that sends no count. Every rank must call this."""
-        return [int(value) if math.isfinite(value) else 0 for value in self.gather(number)]
+        values = [numbers.get("", 0.0) for numbers in self.exchange({"": float(number)})]
+        return [int(value) if math.isfinite(value) else 0 for value in values]
 
 
 def combine_robustly(

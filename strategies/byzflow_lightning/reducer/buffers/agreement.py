@@ -112,11 +112,10 @@ class BufferAgreement:
         self.ignored = ignored
         self._module = module
         self._statistics: set[str] = set()  # the names of the running statistics
-        self._takes_medians = False
+        self._takes_medians = rule == "median"
         self._find_owners()
         self._has_buffers = bool(self._tables)  # on any rank, as far as all ranks know
         self._idle_calls = 0
-        self._takes_medians = rule == "median"
         if self._takes_medians:
             buffers = self._filter_buffers(self._list_buffers(), ())
             self._statistics = {name for name, value in buffers.items() if value.isfinite().all()}
