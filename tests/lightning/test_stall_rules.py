@@ -5,10 +5,12 @@ import os
 import subprocess
 import sys
 import threading
+import weakref
 from datetime import timedelta
 from types import SimpleNamespace
 from unittest import mock
 
+import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
@@ -17,6 +19,7 @@ import torch.distributed as dist
 from byzflow.errors import SpecError
 from byzflow_lightning import RankWatch, RobustDDP, RobustDDPStrategy
 from byzflow_lightning.ddp.stalls import judge, member
+from byzflow_lightning.ddp.stalls.last_step import skip_exception_checkpoints
 from byzflow_lightning.ddp.stalls.processes import LocalRanks, identify_process
 from byzflow_lightning.ddp.stalls.slow_ranks import WINDOW_BATCHES, SlowRanks, Window, summarize_batches
 from byzflow_lightning.ddp.stalls.stacks import find_missing_ranks, format_stacks, get_running_frame
@@ -24,6 +27,7 @@ from byzflow_lightning.ddp.stalls.store import Post, StoreClient, start_thread
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, simulate_ranks
 from byzflow_lightning.reducer.faults.lasting_error import is_group_error
 from byzflow_lightning.reducer.host import side_group
+from tests.lightning.rank_training import QUIET_OPTIONS
 
 WAITING, BUSY = Post(is_waiting=True), Post()
 ELSEWHERE = Post(is_waiting=True, line="train.py:3 in save")
@@ -197,3 +201,27 @@ def test_only_a_process_that_fits_its_claim_is_killed():
         ranks.kill_rank(4)
         assert process.wait() == -9
         assert ranks.has_ended(4)
+
+
+def test_a_closed_client_holds_no_store():
+    class Store:
+        pass
+
+    store = Store()
+    reference = weakref.ref(store)
+    client = StoreClient(store, "job", 0, 1)
+    del store
+    client.close(300)
+    assert reference() is None
+
+
+def test_two_callbacks_skip_the_checkpoint_of_only_one_error(tmp_path):
+    callback = pl.callbacks.OnExceptionCheckpoint(tmp_path)
+    trainer = pl.Trainer(accelerator="cpu", callbacks=[callback], **QUIET_OPTIONS | {"enable_checkpointing": True})
+    with mock.patch.object(trainer, "save_checkpoint") as save:
+        skip_exception_checkpoints(trainer)
+        skip_exception_checkpoints(trainer)
+        callback.on_exception(trainer, None, KeyError())
+        save.assert_not_called()
+        callback.on_exception(trainer, None, KeyError())
+        save.assert_called_once()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Collection
+from functools import partial
 from importlib import import_module
 from logging import getLogger
 from typing import Any
@@ -30,7 +31,12 @@ def list_exception_checkpoints(trainer: Any) -> list[Any]:
 def skip_exception_checkpoints(trainer: Any) -> None:
     """Keep `OnExceptionCheckpoint` from overwriting its file for the present error."""
     for callback in list_exception_checkpoints(trainer):
-        set_attribute(callback, "on_exception", lambda *_, owner=callback: restore_attribute(owner, "on_exception"))
+        if getattr(callback.on_exception, "func", None) is not _restore_hook:  # two callbacks may ask for this
+            set_attribute(callback, "on_exception", partial(_restore_hook, callback))
+
+
+def _restore_hook(callback: Any, *_: Any) -> None:
+    restore_attribute(callback, "on_exception")
 
 
 def keep_checkpoint_of_ranks(trainer: Any) -> None:

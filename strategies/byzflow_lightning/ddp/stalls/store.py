@@ -120,6 +120,7 @@ class StoreClient:
             except (RuntimeError, msgspec.MsgspecError):
                 self.has_failed = True
             self._is_idle.set()
+        self._store = None  # this closes the connection; DDP's hook keeps the watch after its training
 
     def _call_store(self, post: Post, claim: Status | None, silent_beat: int) -> None:
         store = self._store
