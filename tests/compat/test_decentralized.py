@@ -484,3 +484,18 @@ def test_queued_messages_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -
         await asyncio.gather(a.shutdown(), b.shutdown())
 
     asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_a_failed_start_raises_its_error_while_a_process_is_still_starting() -> None:
+    class FailingContext(InProcessContext):
+        async def start(self, node: Any) -> None:
+            raise ValueError("no room")
+
+    async def main() -> None:
+        cluster = await make_cluster(1, context=ProcessContext)
+        await cluster.add_node(1, NodeApplication(name="failing"), context=FailingContext())
+        with pytest.raises(ValueError, match="no room"):
+            await cluster.start_all()
+
+    asyncio.run(main())

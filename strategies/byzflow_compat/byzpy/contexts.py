@@ -141,8 +141,8 @@ class ProcessContext(InProcessContext):
         """Start the process and the node in it."""
         await super().start(node)
         self._worker: Backend = resolve("process:")
-        await self._worker.start(str(node.node_id), self._send_for_worker)
         try:
+            await self._worker.start(str(node.node_id), self._send_for_worker)
             self.there = await spawn(_attach_worker_context, node, backend=self._worker)
             await self.there.start()
         except BaseException:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import cached_property
 from typing import Any, Self
 
+from byzflow.actors.calls import task_group
 from byzflow.actors.mailbox import Mailbox, Message, MessageFilter
 from byzflow.errors import FederationError, NotANeighbour, format_error
 from byzflow.graph import make_single_operator_graph
@@ -357,7 +358,9 @@ class DecentralizedCluster:
         self.network = LocalNetwork(graph if {*graph.nodes} == {*self.nodes} else graph.renamed([*self.nodes]))
         self._share_network()
         try:
-            await asyncio.gather(*(node.start() for node in self.nodes.values()))
+            async with task_group() as group:
+                for node in self.nodes.values():
+                    group.create_task(node.start())
         except BaseException:
             await self.shutdown_all()
             raise
