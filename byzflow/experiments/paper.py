@@ -49,7 +49,7 @@ def _count_attackers(config: Config) -> int:
     byzantine = config.nodes.byzantine
     if isinstance(byzantine, int):
         return byzantine
-    return len(byzantine)
+    return len(set(byzantine))
 
 
 def _describe_partitions(configs: Sequence[Config]) -> str:
