@@ -185,7 +185,7 @@ class Ledger:
         self._out.seek(0)
         valid_bytes = 0
         for line in BytesIO(self._out.read()):
-            with suppress(msgspec.MsgspecError):  # an unreadable line stays, so that `check_version` finds it
+            with suppress(msgspec.MsgspecError):  # an unreadable line stays, so that `check` finds it
                 if msgspec.json.decode(line, type=Entry).round >= round:
                     break
             valid_bytes += len(line)
@@ -317,7 +317,7 @@ def _name_kernels(device: torch.device) -> str:
 
 
 def _format_operator(operator: Any) -> str:
-    with suppress(ByzflowError):  # `check_version` reports an invalid spec
+    with suppress(ByzflowError):  # `check` reports an invalid spec
         operator = parse(operator)
     return format_stored_spec(operator) if isinstance(operator, Operator) else str(operator)
 

@@ -88,7 +88,7 @@ class Forked:
 def fork(
     main: str, kind: socket.SocketKind, arguments: Sequence[str] = (), environment: Mapping[str, str] | None = None
 ) -> tuple[Forked, socket.socket]:
-    """Start a process as `child_process.start` does, with a socket pair of this kind."""
+    """Start a process as `child_process.start_child` does, with a socket pair of this kind."""
     environment = dict(environment or {})
     request = [main, list(arguments), {**os.environ, **environment}, get_import_paths(), os.getcwd()]
     parent_end, child_end = socket.socketpair(socket.AF_UNIX, kind)

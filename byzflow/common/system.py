@@ -75,7 +75,7 @@ def get_peak_memory() -> int:
 def limit_memory(extra_bytes: int) -> None:
     """Limit the memory that this process may take beyond its present size, in bytes.
 
-    On Linux, more raises MemoryError, or RuntimeError in torch. Elsewhere it ends the process with the code TOO_LARGE.
+    On Linux, more raises MemoryError, or RuntimeError in torch. Elsewhere it exits with OUT_OF_MEMORY_EXIT_CODE.
     """
     try:
         status = (SELF / "status").read_text()

@@ -61,7 +61,7 @@ class MinMax(Attack, Mixing):
         )
         slack = (gram.squared_distances.max() - gram.squared_distances_to(mean)).clamp(min=0)
         root = (projections.square() + slack).sqrt()
-        shorter = slack / (projections + root).clamp(min=1e-300)  # equals root - along, without cancellation
+        shorter = slack / (projections + root).clamp(min=1e-300)  # equals root - projections, without cancellation
         return float(torch.where(projections > 0, shorter, root - projections).min())
 
 

@@ -15,7 +15,7 @@ from byzflow.layout import Flat, Layout, create_on_cpu
 from byzflow.operators import Attack, RowsOperator, Step, param, seeded
 from byzflow.rows import AnyRows, Rows
 
-# This value and the one above are the authors'.
+# Both values are the authors'.
 CONFIDENCE = 0.99
 MIN_SCALE = 0.5
 
