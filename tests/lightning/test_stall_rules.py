@@ -127,7 +127,8 @@ def test_an_error_is_the_groups_if_it_comes_from_a_wait():
     future = torch.futures.Future()
     failed = future.then(lambda _: 1 / 0)
     future.set_result(None)
-    error = catch_error(lambda: failed.wait())
+    assert not is_group_error(catch_error(lambda: failed.wait()))  # in the user's code
+    error = catch_error(lambda: exec("work.wait()", {"__name__": "torch.distributed.distributed_c10d", "work": failed}))
     assert is_group_error(error)
     wrapped = ValueError("the step has failed")
     wrapped.__cause__ = error

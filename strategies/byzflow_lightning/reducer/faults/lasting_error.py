@@ -16,6 +16,7 @@ RESTART = (
     "the device; then resume from a checkpoint"
 )
 MAX_CAUSES = 8
+COMMUNICATING_MODULES = ("torch.distributed.", "torch.nn.parallel.", "byzflow_lightning.")
 
 
 def is_group_error(error: BaseException) -> bool:
@@ -37,7 +38,9 @@ def _comes_from_group(error: RuntimeError) -> bool:
     entry = error.__traceback__
     while entry is not None and entry.tb_next is not None:
         entry = entry.tb_next
-    return entry is not None and is_collective_wait(entry.tb_frame.f_code, entry.tb_lasti)
+    if entry is None or not str(entry.tb_frame.f_globals.get("__name__")).startswith(COMMUNICATING_MODULES):
+        return False  # the user's code may wait for any future
+    return is_collective_wait(entry.tb_frame.f_code, entry.tb_lasti)
 
 
 def is_collective_wait(code: CodeType, offset: int) -> bool:
