@@ -71,7 +71,12 @@ def keep_script_output() -> None:
     """Let the exit handlers that a script has registered before it calls `main` write to standard output."""
     program = Path(getattr(sys.modules["__main__"], "__file__", None) or "")
     if not any(map(program.match, COMMAND_FILES)):
-        atexit.register(lambda: _exit_descriptors and _switch_stdout(_exit_descriptors[0]))
+        atexit.register(_restore_stdout)
+
+
+def _restore_stdout() -> None:
+    if _exit_descriptors:
+        _switch_stdout(_exit_descriptors[0])
 
 
 def _switch_stdout(descriptor: int) -> None:

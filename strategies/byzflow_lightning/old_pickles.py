@@ -40,7 +40,8 @@ def convert_audit_state(state: dict[str, Any], audit_class: type) -> dict[str, A
     if "operator" not in state:
         return state
     aggregator = "" if state["skipped"] else state["operator"]
-    return vars(audit_class(aggregator, state["weights"], tuple(state["rejected"]), 0, state["seconds"]))
+    audit: object = audit_class(aggregator, state["weights"], tuple(state["rejected"]), 0, state["seconds"])
+    return dict(vars(audit))
 
 
 def convert_virtual_workers(workers: object, state: dict[str, Any], initialize: Callable[..., None]) -> None:

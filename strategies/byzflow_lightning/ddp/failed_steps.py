@@ -218,7 +218,7 @@ class FailureHandler:
 
         Rank 0 reports each error later.
         """
-        if self._log_backoff.should_log(type(error)):
+        if self._log_backoff.should_log(type(error).__qualname__):
             log.warning("rank %d skips a step after %s", self._strategy.global_rank, format_error(error))
 
     def _raise_if_error_lasts(self, error: Exception) -> None:
