@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from byzflow.common.lazy import export_lazily
 
-__version__ = "0.15.0.dev0"
+__version__ = "0.15.0"
 
 if TYPE_CHECKING:
     from byzflow.aggregation.kappa_search import kappa_search as kappa_search
