@@ -80,7 +80,7 @@ def _restore_stdout() -> None:
 
 
 def _switch_stdout(descriptor: int) -> None:
-    with suppress(OSError, ValueError):  # the stream may be closed
+    with suppress(AttributeError, OSError, ValueError):  # the stream may be closed or None
         sys.stdout.flush()
     _exit_descriptors.append(os.dup(STDOUT_FD))
     os.dup2(descriptor, STDOUT_FD)

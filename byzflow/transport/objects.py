@@ -25,6 +25,7 @@ from byzflow.errors import ArgumentError, RemoteError, error_from_wire, error_to
 from byzflow.transport.link import Frame, Unreadable
 
 MIN_OUT_OF_BAND_BYTES = 1 << 14  # smaller buffers stay in the pickle: a shared slot costs two more messages
+OS_ERROR_FIELDS = ("errno", "filename", "filename2")  # they are in neither `args` nor `vars`
 
 
 # Pickles name these three functions, also on Ray's other machines, so their names stay.
@@ -114,8 +115,8 @@ def _reduce_error(error: BaseException, seen: set[int]) -> tuple[Any, ...]:
         function, arguments, state = (*reduced, None)[:3]
     else:
         attributes = {name: value for name, value in vars(error).items() if _try_pickle(value)}
-        if isinstance(error, OSError) and error.errno is not None:
-            attributes["errno"] = error.errno
+        if isinstance(error, OSError):
+            attributes |= {name: getattr(error, name) for name in OS_ERROR_FIELDS if getattr(error, name) is not None}
         args = error.args if _try_pickle(error.args) else summary[1:]
         message = summary[1] if twin is None else None
         function, arguments, state = _rebuild_error, (type(error), args, attributes, message), None

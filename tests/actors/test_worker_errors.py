@@ -93,6 +93,12 @@ class DiskFull(OSError):
         self.errno = 28
 
 
+class LockedFile(FileNotFoundError):
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.lock = threading.Lock()
+
+
 class Registered(Exception):
     def __init__(self, name, code):
         super().__init__(f"{name} has used {code}")
@@ -114,6 +120,7 @@ def send_error(error):
         DescribesItsLock(1, 2),
         Frozen(3),
         DiskFull("a.csv"),
+        LockedFile(2, "no such file", "a.csv"),
         Registered("north", 7),
         ValueError(threading.Lock()),
         FileNotFoundError(2, "no such file", "a.csv"),

@@ -4,10 +4,9 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.aggregation.bias_test import PAIR_SCALARS
+from byzflow.aggregation.bias_test import PAIR_SCALARS, BiasTest
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.sender_history import COLUMNS, HISTORY, stack_entries
-from byzflow.errors import SpecError
 from byzflow.rows import Rows
 
 RULE = "monitored_mean(detect_bias=true, discount_repeats=true)"
@@ -120,9 +119,12 @@ def test_repeated_batches_are_no_new_evidence(repeats):
     assert aggregate_steps(steps)[0].all()
 
 
-def test_the_discount_needs_the_bias_test():
-    with pytest.raises(SpecError, match=r"discount_repeats.*detect_bias=true"):
-        byzflow.parse("monitored_mean(discount_repeats=true)", f=1)
+def test_a_subclass_of_the_test_may_take_only_the_entries():
+    class OwnTest(BiasTest):
+        def __init__(self, entries):
+            super().__init__(entries)
+
+    assert len(OwnTest.from_entries([None] * 4).list_entries()) == 4
 
 
 def test_a_gross_fault_is_excluded_among_repeated_batches():

@@ -28,7 +28,7 @@ CHECK_BIASED = (
 )
 DRIFT = (
     "most ranks drift apart, so a rank that keeps deviating in one direction is now excluded only in extreme cases. "
-    "The other tests take longer. Likely causes are several steps on one batch, a fixed shard for each rank, a missing "
+    "The other tests go on. Likely causes are several steps on one batch, a fixed shard for each rank, a missing "
     "call of the sampler's set_epoch, or state that each rank keeps, such as a replay buffer or a hidden state. Next: "
     "shuffle the data over all ranks in each epoch; if the cause is intended, do nothing"
 )
