@@ -231,3 +231,15 @@ def rank_0_has_the_verdict():
         return {"verdict": [verdict.unit, verdict.participants, suspects]}
 
     return collect_figures(train)
+
+
+@program
+def ddp_matches_buffers_by_name():
+    def train(rank):
+        module = Slope(size=2)
+        for name, value in sorted({"gain": 2.0, "offset": -1.0}.items(), reverse=rank > 0):
+            module.register_buffer(name, torch.tensor(value))
+        fit(module, RobustDDP(), GRADIENTS[0])
+        return {"gain": module.gain, "offset": module.offset}
+
+    return collect_figures(train)

@@ -83,3 +83,21 @@ def peers_keep_common_numbers_and_report_a_cut():
         }
 
     return run_in_forks(run_site, 3)[0]
+
+
+@program
+def three_peers_name_an_opponent_behind_an_outer_step():
+    peers = [f"127.0.0.1:{reserve_port()}" for _ in range(3)]
+
+    def run_site(index):
+        torch.manual_seed(index)
+        model = torch.nn.BatchNorm1d(200)
+        with byzflow.GossipPeer(model, peers, index) as peer:
+            for _ in range(8):
+                model.bias.data += (-0.01 if index == 2 else 0.01) * (1 + torch.randn(200))
+                peer.mix()
+                model.bias.data += 0.05
+                peer.mark_start()
+        return {"bias": model.bias.data[:4], "suspects": byzflow.make_verdict(peer).suspects}
+
+    return run_in_forks(run_site, 3)[0]

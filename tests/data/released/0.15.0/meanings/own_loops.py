@@ -176,3 +176,10 @@ def zero_updates_make_a_suspect_only_without_earlier_training():
         updates[: 1 + (number > 2)] = 0
         server.aggregate(dict(enumerate(updates)))
     return {entry.participant: entry.kind for entry in byzflow.make_verdict(server).entries}
+
+
+@program
+def auto_keeps_a_pruned_weight_and_a_named_rule_clips_it():
+    models = {site: torch.tensor([0.0, 1.0 + site**2]) for site in range(5)}
+    servers = byzflow.RobustServer(f=1), byzflow.RobustServer("screened_mean", f=1)
+    return [server.aggregate(models, start=torch.ones(2)).value for server in servers]
