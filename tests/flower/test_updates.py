@@ -123,7 +123,7 @@ def test_a_round_needs_about_one_and_a_half_models_besides_replies_and_result(ru
     command = [sys.executable, "-c", PEAK_MEMORY_PROGRAM, rule, str(arrays)]
     process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900, check=True)
     model = 4 * 2_000_000
-    assert model < int(process.stdout) < 2.7 * model  # with the result, and some room for other allocators
+    assert model < int(process.stdout) < 2.85 * model  # with the result, and room for an arena of the allocator
 
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float32])
