@@ -46,7 +46,7 @@ DISTRIBUTED_NAMES = (
     PrivateNames("torch.distributed.distributed_c10d", "_get_default_store", is_optional=True),
     PrivateNames("torch.distributed.distributed_c10d", "_timeout", is_optional=True, in_functions=True),
     PrivateNames("torch.distributed.distributed_c10d:ProcessGroup", "_get_backend", is_optional=True),
-    PrivateNames("torch.distributed.distributed_c10d", "_set_default_timeout", is_optional=True, in_functions=True),
+    PrivateNames("torch.distributed.distributed_c10d:ProcessGroupGloo", "_set_default_timeout", is_optional=True),
     PrivateNames("torch.multiprocessing", "_prctl_pr_set_pdeathsig"),
     PrivateNames("torch.utils.data._utils.signal_handling", "_error_if_any_worker_fails _set_SIGCHLD_handler"),
     PrivateNames("torch.utils.data.dataloader:_MultiProcessingDataLoaderIter", "_workers_done_event"),
