@@ -3,11 +3,12 @@
 import asyncio
 import threading
 import weakref
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
 from byzflow.actors import ActorPool, ActorPoolConfig, here, run_blocking
+from byzflow.actors.thread import ThreadBackend
 from byzflow.graph import CallableOp, GraphBuilder, NodeScheduler
 
 BRANCHES = 100
@@ -17,10 +18,25 @@ class Checkpoint:
     pass
 
 
-def run_graph(graph, threads=2, workers=2):
+class InlineExecutor(ThreadPoolExecutor):
+    """With `InlineBackend`, it gives all steps one speed. A real thread may pause while the other goes on loading."""
+
+    def submit(self, fn, *args):
+        future = Future()
+        future.set_result(fn(*args))
+        return future
+
+
+class InlineBackend(ThreadBackend):
+    async def call(self, fn, args=(), kwargs=None):
+        await asyncio.sleep(0)
+        return fn(*args, **kwargs or {})
+
+
+def run_graph(graph, threads=2, workers=2, executor=ThreadPoolExecutor, backend="thread:"):
     async def main():
-        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(threads))
-        async with ActorPool(ActorPoolConfig("thread:", workers)) as pool:
+        asyncio.get_running_loop().set_default_executor(executor(threads))
+        async with ActorPool(ActorPoolConfig(backend, workers)) as pool:
             return await asyncio.wait_for(NodeScheduler(graph, pool=pool).run(), 300)
 
     return asyncio.run(main())
@@ -52,7 +68,8 @@ def test_few_values_are_alive_at_once(shape, options):
     outputs = add_nodes(lambda **values: 1, **inputs)
     if shape == "two reducers":
         outputs += add_nodes(lambda **values: 1, **inputs)
-    assert sum(run_graph(builder.build(*outputs)).values()) == len(outputs)
+    results = run_graph(builder.build(*outputs), executor=InlineExecutor, backend=InlineBackend)
+    assert sum(results.values()) == len(outputs)
     assert max(counts) <= (0.75 * len(counts) if shape.startswith("two") else BRANCHES / 2)
 
 
