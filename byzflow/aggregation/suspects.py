@@ -316,17 +316,17 @@ def _compare_claim(claim: float, median_claim: float) -> float:
 def _shift_losses(losses: Sequence[float], spread: float | None) -> tuple[Sequence[float], float | None]:
     """Return losses whose ratios have a meaning, and the recent mean of their median deviation.
 
-    That `spread` is None until a third of the losses are negative, as with Dice. From then on, a median near 0 is
-    chance. Fewer negative ones may be false claims, or stand for a missing value.
+    That `spread` is None until a loss is negative, as with Dice. From then on, a median near 0 is chance. A loss far
+    below the others does not count, since it may be false, or stand for a missing value.
     """
     finite = [loss for loss in losses if abs(loss) < MAX_MAGNITUDE]
     if 2 * len(finite) <= len(losses):
         return losses, spread
-    negatives = sum(loss < 0 for loss in finite)
-    if spread is None and 3 * negatives < max(len(finite) - 1, 1):
-        return losses, spread
     middle = median_low(finite)
     deviation = median(abs(loss - middle) for loss in finite)
+    lowest_usual_loss = middle - MIN_LOSS_SPREADS * deviation
+    if spread is None and not any(lowest_usual_loss <= loss < 0 for loss in finite):
+        return losses, spread
     spread = deviation if spread is None else add_to_mean(spread, deviation)
     shifted_middle = max(abs(middle), MIN_LOSS_SPREADS * spread)
     return [loss - middle + shifted_middle for loss in losses], spread

@@ -446,15 +446,15 @@ def test_an_old_sender_with_any_evidence_keeps_it_in_short(key, monkeypatch):
     [
         ([0, 1, 2], None, [0, 1, 2], None),
         ([-1, 0, 1], None, [5, 6, 7], 1),
-        ([-1, 0, 1, 2], None, [5, 6, 7, 8], 1),
-        ([-1, 0, 1, 2, 3], None, [-1, 0, 1, 2, 3], None),
+        ([-1, 4, 5, 5, 6], None, [0, 5, 6, 6, 7], 1),
+        ([-1.1, 4, 5, 5, 6], None, [-1.1, 4, 5, 5, 6], None),
         ([1], None, [1], None),
         ([-9, -8, -7], None, [7, 8, 9], 1),
         ([0, 1, 2], 6, [29, 30, 31], 5),
         ([-1, 0, inf, inf], None, [-1, 0, inf, inf], None),
     ],
 )
-def test_losses_are_shifted_once_a_third_of_a_finite_majority_is_negative(losses, spread, shifted, new_spread):
+def test_losses_are_shifted_once_a_usual_one_of_a_finite_majority_is_negative(losses, spread, shifted, new_spread):
     assert suspects._shift_losses(losses, spread) == (pytest.approx(shifted), pytest.approx(new_spread))
 
 
