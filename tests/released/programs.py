@@ -35,6 +35,7 @@ ACCEPTED = {
     },
     "085cdee": {"docs/federation_remote.md: 80": "it needs the run on several hosts that the page shows before it"},
     "0.2.0": {"docs/federation_remote.md": "its programs need the run on several hosts that the page shows"},
+    "0.15.0": {"examples/lightning_stalled_rank.py": "a rank hangs on purpose, and only torchrun restarts the job"},
 }
 """Release -> program, or page with all its programs -> the reason why it differs."""
 SCRIPT_COMMAND = "python {}"
