@@ -94,7 +94,7 @@ test-device: $(VENV)/ready-dev  ## run the tests for GPUs on a simulated one (DE
 	BYZFLOW_TEST_DEVICE=$(DEVICE) $(PYTEST) -q -n 2 -m "$(MARKS)" $(DEVICE_TESTS)
 
 test-released: export OMP_NUM_THREADS := 1
-test-released: $(VENV)/ready-dev  ## run the programs that earlier releases showed their users, and open their files
+test-released: $(VENV)/ready-dev  ## run the programs that the latest release showed its users, and open the files of all releases
 	$(BIN)/python -m pytest -q tests/released
 	$(BIN)/python -m tests.released.programs
 

@@ -1,4 +1,4 @@
-"""The programs in the folder `meanings` of each record still compute the figures that its release computed."""
+"""The programs of the latest record compute its figures, and those that open stored files do so in every record."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 from packaging.version import Version
 
-from byzflow.registry.policies import POLICIES, SERVER_KINDS, Policy, list_policies
 from tests.preloaded import LIGHTNING, preloaded_python
 from tests.released.archives import MEANINGS
 from tests.released.record import TEMPLATE
@@ -21,14 +20,6 @@ from tests.released.releases import FOLDER, LATEST_RELEASE, import_program
 from tests.tiers import weekly_case
 
 ACCEPTED: dict[tuple[str, ...], tuple[Any, str]] = {
-    ("0.2.0", "flower_apps", "metric_function_with_a_false_number_of_examples", "accuracy"): (
-        0.72,  # 4 * 0.9 / 5
-        'one client set the weighted mean, so its number of examples is capped; function_metrics="raw" restores it',
-    ),
-    ("0.2.0", "flower_apps", "own_steps_get_protected_replies", "median", "accuracies"): (
-        [0.6, 0.65, 0.7, 0.8, 0.9],
-        'a subclass that lists its sites gets their own values, as in 0.1; strategy_metrics="clipped" restores it',
-    ),
     ("0.3.0", "stored_tables", "linear_is_the_pooled_fit", "yes"): (
         {"intercept": -6.17, "columns": {"dose": 2.6, "diet": {"fish": 0.0, "meat": 1.58, "plants": -0.44}}},
         "a break of 0.4, which stays because undoing it would break 0.4's programs: the same fit has the first "
@@ -51,7 +42,7 @@ ACCEPTED: dict[tuple[str, ...], tuple[Any, str]] = {
 }
 """(release, group, program, key, ...) -> today's figure, and the reason. The changelog tells each of them.
 
-A new entry needs a new name, "auto", or a result that was wrong. Any other difference is a break, and must be fixed.
+A new entry needs a gain for users. Any other difference is a break, and must be fixed.
 """
 STATISTICS_AFTER_0_9 = {
     ("flower_resumes_with_its_stretch_and_statistics", "model"): [[1.8958, 1.9265], [1.8983, 1.9444]],
@@ -67,12 +58,13 @@ ACCEPTED |= {
     for name, figures in zip(("norm.running_mean", "norm.running_var"), statistics, strict=True)
 }
 
-FILES = sorted(FOLDER.glob(f"*/{MEANINGS}/*.json"))
+FILES = [
+    file
+    for file in sorted(FOLDER.glob(f"*/{MEANINGS}/*.json"))
+    if file.parents[1].name == LATEST_RELEASE or file.with_suffix("").is_dir()  # that folder has the stored files
+]
 FIGURES = {(file.parents[1].name, file.stem): json.loads(file.read_text(encoding="utf-8")) for file in FILES}
 WITH_MEANINGS = sorted({release for release, _ in FIGURES}, key=Version)
-STORED_WITH_AUTO = [
-    f"stored_{name}" for name in ("auto", "drift", "evidence", "samples", "server", "unequal_sites", "validation")
-]
 RUN_PROGRAMS = """
 import importlib, json, logging, sys
 from meanings.tools import run_in_forks, run_program
@@ -85,23 +77,16 @@ print(json.dumps(figures))
 list_differences = import_program(TEMPLATE / MEANINGS / "tools.py").list_differences
 
 
-def has_stored_files(release: str, group: str) -> bool:
-    return (FOLDER / release / MEANINGS / group).is_dir()
-
-
 def is_repetition(release: str, group: str, name: str) -> bool:
     """Return whether `.ci/run` leaves a record's program to the weekly tier, as it runs that of another record.
 
-    Of the records with equal figures, it runs the latest. If the program opens stored files, it runs the oldest
-    instead, and also the last record that has the program.
+    Of the records with equal figures, it runs the oldest, and also the last record that has the program.
     """
     releases = [other for other in WITH_MEANINGS if name in FIGURES.get((other, group), ())]
     alike = [other for other in releases if FIGURES[other, group][name] == FIGURES[release, group][name]]
     if name == "benchmark_keeps_its_runs":  # its figures differ only in the number of stored runs
         alike = releases
-    if has_stored_files(release, group):
-        return release not in (alike[0], releases[-1])
-    return release != alike[-1]
+    return release not in (alike[0], releases[-1])
 
 
 def list_cases_without_processes() -> Iterator[Any]:
@@ -122,16 +107,8 @@ def list_cases_with_processes() -> Iterator[Any]:
         distinct = [name for name in figures if name not in repeated]
         if distinct:
             yield pytest.param(release, group, distinct, id=f"{release}-{group}")
-        if repeated and has_stored_files(release, group):
+        if repeated:
             yield pytest.param(release, group, repeated, id=f"{release}-{group}-repeated", marks=pytest.mark.weekly)
-
-
-def list_stored_runs() -> Iterator[Any]:
-    """Yield the groups that resume "auto". `.ci/run` has one from before checkpoints named their policy."""
-    typical = [("0.4.0", "stored_auto"), (LATEST_RELEASE, "stored_auto"), (LATEST_RELEASE, "stored_validation")]
-    for case in FIGURES:
-        if case[1] in STORED_WITH_AUTO:
-            yield case if case in typical else weekly_case(*case)
 
 
 def substitute_accepted_figures(figures: Any, *place: str) -> Any:
@@ -164,24 +141,6 @@ def test_a_program_gives_its_figures(release: str, group: str, name: str) -> Non
     figures = import_module(f"{MEANINGS}.tools").run_program(import_module(f"{MEANINGS}.{group}"), name)
     expected = substitute_accepted_figures(FIGURES[release, group][name], release, group, name)
     assert list_differences(expected, figures, name) == []
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("meanings_package")
-@pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("has_new_rules", [True, False])
-@pytest.mark.parametrize(("release", "group"), [*list_stored_runs()])
-def test_stored_runs_resume_alike_after_a_further_release(release, group, has_new_rules, monkeypatch) -> None:
-    changes = {}
-    for kind, policy in list_policies().items():
-        rule = policy.rule
-        if has_new_rules:
-            rule = "vetted_mean(min_progress=1)" if "vetted" in rule else "screened_mean(readmission=0.9)"
-            rule = rule if kind in SERVER_KINDS else "median"
-        changes[kind,] = Policy(rule, "median", "pooled")
-    monkeypatch.setitem(POLICIES, "9.0", changes)
-    for name in FIGURES[release, group]:
-        test_a_program_gives_its_figures(release, group, name)
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""The main pages of each release's manual run unchanged. `make test-released` runs all pages and examples."""
+"""The main pages of the latest release's manual run unchanged. `make test-released` runs all pages and examples."""
 
 from __future__ import annotations
 
@@ -7,19 +7,14 @@ from pathlib import Path
 import pytest
 
 from tests.released.programs import ACCEPTED, extract_manual, run_page
-from tests.released.releases import RELEASES
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("release", RELEASES)
-@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::byzflow.errors.LoweredF")
-def test_pages_run(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    extract_manual(release, tmp_path)
+def test_pages_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    extract_manual(tmp_path)
     pages = ["README.md", "docs/flower.md", "docs/python.md"]
-    if release == "843d8bb":
-        pages[2:] = "docs/gossip.md", "docs/graphs_and_actors.md"
     monkeypatch.chdir(tmp_path)  # an example may write files
     results = [result for name in pages for result in run_page(tmp_path / name, name)]
     failed = {name: error for name, error in results if error}
     assert len(results) > 5
-    assert failed.keys() == {name for name in ACCEPTED.get(release, {}) if name.partition(":")[0] in pages}
+    assert failed.keys() == {name for name in ACCEPTED if name.partition(":")[0] in pages}

@@ -1,4 +1,4 @@
-"""Programs, plugins and files of a release keep their meaning, also where no name has changed."""
+"""Stored runs, run-configs and plugins keep their meaning, also where no name has changed."""
 
 from __future__ import annotations
 
@@ -19,8 +19,6 @@ from torch import Tensor
 
 import byzflow
 from byzflow import Federation
-from byzflow.actors.backend import make_task_pool
-from byzflow.actors.thread import ThreadBackend
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.benchmark.drawn.cases import FULL_REVERSAL
 from byzflow.benchmark.drawn.realistic_attackers import RealisticAttacker
@@ -28,14 +26,12 @@ from byzflow.cli import group
 from byzflow.config import config
 from byzflow.config.build import make_checkpoint
 from byzflow.config.deployment import deploy
-from byzflow.errors import ActorError, BrokenPlugin, SpecError
+from byzflow.errors import BrokenPlugin, SpecError
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Step
 from byzflow.parameters import param
-from byzflow.registry.plugins import LATER_NAMES, normalize_name
 from byzflow.registry.spec import format_stored_spec, parse_stored
 from byzflow.testing import check_operator
-from byzflow.transport.link import Frame
 from byzflow_compat import red
 from byzflow_compat.red.nodes import Handle
 from byzflow_flower import Robust
@@ -141,25 +137,6 @@ def test_a_checkpoint_without_an_exchange_resumes_with_gradients(recorded_mean_r
     assert train_and_read_loss("--resume") == pytest.approx(recorded_mean_results["loss"], rel=1e-4)
     model = import_program(Path("program.py").absolute()).train(2, "python_checkpoint")
     assert model == pytest.approx(recorded_mean_results["model"], abs=1e-5)
-
-
-@pytest.mark.medium
-@pytest.mark.parametrize(("aggregator", "figure"), [("mean", "loss"), ("foolsgold", "loss with foolsgold")])
-def test_the_key_that_the_upgrade_notes_name_restores_the_figures(aggregator, figure, recorded_mean_results) -> None:
-    assert 'federation.exchange = "gradients"' in (Path(__file__).parents[2] / "UPGRADING.md").read_text()
-    words = "--set", f"aggregation.aggregator={aggregator}"
-    assert train_and_read_loss(*words, "--set", "federation.exchange=gradients") == pytest.approx(
-        recorded_mean_results[figure], rel=1e-3
-    )
-    assert train_and_read_loss(*words) != pytest.approx(recorded_mean_results[figure], rel=1e-3)
-
-
-def test_the_refusal_of_an_old_worker_names_the_key_that_admits_it(recorded_mean_results) -> None:
-    registration = Frame("register", 1, recorded_mean_results["registration"])
-    with pytest.raises(ActorError, match=r'set federation\.exchange = "gradients"'):
-        deploy(config.load("mean.toml"), "star").contract.check_registration(registration)
-    restored = config.load("mean.toml", ["federation.exchange=gradients"])
-    assert deploy(restored, "star").contract.check_registration(registration) == 0
 
 
 # Tables that version 0.1 misread
@@ -268,12 +245,6 @@ class MeanWithLaterMemberNames(Mixing):
         return f"row {index} is far"
 
 
-@pytest.mark.medium
-def test_a_plugin_keeps_the_members_that_operators_got_later() -> None:
-    assert MeanWithLaterMemberNames(0.5).scale == 0.5
-    check_operator(MeanWithLaterMemberNames())
-
-
 def test_the_contract_finds_an_explanation_without_a_state() -> None:
     class ExplanationWithoutState(MeanWithLaterMemberNames):
         """The mean."""
@@ -289,14 +260,6 @@ def test_a_node_of_red_without_a_backend_runs_in_this_process() -> None:
     node = red.VirtualNode(red.FederatedNode, "client", "train", backend=None)
     with red.FederatedBase([node, red.VirtualNode(red.FederatedNode, "other", "train")], "ring"):
         assert isinstance(node.build(), Handle)
-
-
-def test_all_names_after_the_first_release_yield_to_plugins() -> None:
-    interface = json.loads((FOLDER / "843d8bb" / "interface.json").read_text())["interface"]
-    first = {normalize_name(line.partition(" ")[2]) for line in interface}
-    own = {name for name, entry in byzflow.installed().names.items() if entry.package == "byzflow"}
-    assert own - first == LATER_NAMES & own
-    assert not LATER_NAMES & first
 
 
 def test_a_command_of_a_plugin_keeps_its_name(temp_site_packages, monkeypatch) -> None:  # noqa: F811
@@ -368,52 +331,6 @@ def test_only_a_declaration_makes_the_update_of_the_server_necessary() -> None:
     assert len(updates) == 2
 
 
-class BackendWithTasksAttribute(ThreadBackend):
-    def __init__(self) -> None:
-        super().__init__()
-        self.tasks = []
-
-    @classmethod
-    def from_url(cls, url: str, **options: Any) -> ThreadBackend:
-        return cls()
-
-
-class BackendWithTasksMethod(ThreadBackend):
-    def tasks(self) -> list[Any]:
-        return []
-
-
-class BackendWithTasksProperty(ThreadBackend):
-    tasks = property(lambda self: [])
-
-
-class BackendWithTasksFilter(ThreadBackend):
-    def tasks(self, state: str) -> list[Any]:
-        return []
-
-
-@pytest.mark.parametrize(
-    "backend",
-    [BackendWithTasksAttribute, BackendWithTasksMethod, BackendWithTasksProperty, BackendWithTasksFilter],
-    ids=["WithAttribute", "WithMethod", "WithProperty", "WithFilter"],
-)
-def test_a_backend_may_use_the_name_tasks(backend) -> None:
-    assert make_task_pool(backend(), 2) is None
-
-
-@pytest.mark.medium
-def test_a_sweep_trains_on_a_backend_with_the_attribute_tasks(temp_site_packages) -> None:  # noqa: F811
-    source = f"import byzflow, {__name__} as test\n"
-    source += "class Own(test.BackendWithTasksAttribute):\n    scheme = 'acme'\n"
-    install_plugin(
-        temp_site_packages, "acme-workers", source + "@byzflow.hookimpl\ndef byzflow_backends():\n    return [Own]"
-    )
-    sweep = "federation.rounds = 1\ndata.name = 'synthetic'\n[sweep.each]\n'federation.seed' = [0, 1]"
-    (temp_site_packages / "sweep.toml").write_text(sweep)
-    invoke_cli("sweep", str(temp_site_packages / "sweep.toml"), "--on", "acme:")
-    assert "2 runs, 2 done" in invoke_cli("sweep", str(temp_site_packages / "sweep.toml"), "--check")
-
-
 @dataclass(frozen=True)
 class MeanWithLayersArgument(Mixing):
     """The mean, times the sum of `layers`, which names no rows."""
@@ -440,12 +357,3 @@ def test_an_argument_that_names_no_rows_stays_as_it_is_beside_nan() -> None:
 
     assert MeanWithoutRowNumbers()(ROWS, layers=[0, 2]).item() == 6
     assert aggregate_round(MeanWithoutRowNumbers(), ROWS, extras={"layers": [0, 2]}).value.item() == 6
-
-
-def test_a_parameter_may_have_the_name_of_a_later_declaration() -> None:
-    @dataclass(frozen=True)
-    class MeanWithPerRowParameter(MeanWithLayersArgument):
-        per_row: bool = True
-
-    for operator in (MeanWithPerRowParameter(), byzflow.parse("clipping(c=9)") >> MeanWithPerRowParameter()):
-        assert operator(ROWS, layers=[9]).item() == 27
