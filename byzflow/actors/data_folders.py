@@ -8,7 +8,7 @@ from pathlib import Path
 
 from byzflow.errors import ActorError, SpecError
 
-_folders: tuple[str, ...] | None = None  # of this process, which serves one peer; None allows all
+_folders: tuple[str, ...] | None = None  # of this process, which serves one peer; None outside a server
 
 
 def resolve_data_folders(folders: Iterable[str | Path]) -> tuple[str, ...]:
@@ -20,7 +20,7 @@ def resolve_data_folders(folders: Iterable[str | Path]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(resolve(folder) for folder in named for resolve in (os.path.abspath, os.path.realpath)))
 
 
-def set_data_folders(folders: tuple[str, ...] | None) -> None:
+def set_data_folders(folders: tuple[str, ...]) -> None:
     """Limit this process to the result of `resolve_data_folders`."""
     global _folders
     _folders = folders

@@ -54,7 +54,7 @@ class PeerLimits(msgspec.Struct, frozen=True):
     keep: float  # seconds that a worker without a link waits for its peer
     each: int  # workers that may wait
     beat: float  # seconds between heartbeats, the same at both ends
-    data_folders: tuple[str, ...] | None = None  # from which runs may read; None for all
+    data_folders: tuple[str, ...] = ()  # from which runs may read
 
     def limit_memory(self) -> None:
         """Limit the memory of the calling process."""

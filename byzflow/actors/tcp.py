@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -193,8 +194,8 @@ class ActorServer(Hub):
     call_seconds : the limit for one call of a plain function. After that the process of the peer is killed.
     ucx : also serve `ucx://`, with a separate process for each worker.
     trusted_fabric : required for `ucx`. It confirms that only these hosts use the network of UCX_NET_DEVICES.
-    data_folders : the only folders from which the runs of peers may read; `[]` for none. By default they may read all
-        that this user may read, and the server logs a warning.
+    data_folders : the only folders from which the runs of peers may read; `[]` for none. Default: the working
+        directory.
     """
 
     def __init__(
@@ -231,7 +232,7 @@ class ActorServer(Hub):
             raise ActorError(f"a peer needs memory > 0 and call_seconds > 0, got {memory} and {call_seconds:g}")
         names = tuple(map(_get_importable_name, allow))
         beat = socket_link.HEARTBEAT_INTERVAL_S
-        folders = None if data_folders is None else resolve_data_folders(data_folders)
+        folders = resolve_data_folders(os.curdir if data_folders is None else data_folders)
         self._peer_limits = PeerLimits(names, self.limits, self.budget, memory, call_seconds, keep, each, beat, folders)
         self._processes: dict[str, PeerProcess] = {}
         self.ucx: Any = (
@@ -240,8 +241,6 @@ class ActorServer(Hub):
 
     async def __aenter__(self) -> Self:
         await super().__aenter__()
-        if self._peer_limits.data_folders is None:
-            log.warning("clients may read any data file of this user: limit them by --data-folder, or data_folders=")
         if self.ucx is not None:  # ucxx takes a port for its listener, but no address
             log.warning(
                 "each UCX worker listens on a free port of all addresses, whatever --listen says: use a firewall"

@@ -41,7 +41,7 @@ FREE_PORT = "tcp://127.0.0.1:0, which picks a free port"
     "data_folders",
     type=click.Path(exists=True, file_okay=False),
     multiple=True,
-    help="A folder from which clients may read data and graphs. Repeatable. [default: all, with a warning]",
+    help="A folder from which clients may read data and graphs. Repeatable. [default: the working directory]",
 )
 def command(
     listen: str,

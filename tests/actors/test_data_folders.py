@@ -1,9 +1,5 @@
 """The runs of a peer read only the data folders of an actor server."""
 
-import asyncio
-import logging
-from pathlib import Path
-
 import pytest
 
 from byzflow.actors import data_folders
@@ -106,15 +102,13 @@ def test_each_key_with_a_path_is_checked_or_dropped():
     assert [key for key in (*PATH_KEYS, *others) if key in kept] == ["data.description"]
 
 
-@pytest.mark.parametrize(("folders", "warnings"), [(None, 1), ([], 0), ([Path()], 0)])
-def test_a_server_without_data_folders_warns(caplog, folders, warnings):
-    async def start_and_stop_server():
-        async with ActorServer("tcp://127.0.0.1:0", data_folders=folders):
-            pass
-
-    with caplog.at_level(logging.WARNING, "byzflow"):
-        asyncio.run(start_and_stop_server())
-    assert caplog.text.count("--data-folder") == warnings
+def test_by_default_a_server_reads_only_its_working_directory(server_folder, monkeypatch):
+    monkeypatch.chdir("open")
+    ActorServer("tcp://127.0.0.1:0")._peer_limits.make_worker("worker")
+    assert train_and_get_error({"data.name": "table.csv"}) == ""
+    for name in ("../private/table.csv", str(server_folder / "private/table.csv"), "outer.csv"):
+        with pytest.raises(SpecError, match="does not let clients read"):
+            train_and_get_error({"data.name": name})
 
 
 @pytest.mark.parametrize("folders", [["missing"], [""], "/missing"])
