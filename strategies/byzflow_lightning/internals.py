@@ -42,6 +42,12 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".strategies:DDPStrategy", "_configure_launcher _ddp_comm_hook _ddp_kwargs _launcher"),
     PrivateNames(".strategies.launchers:_MultiProcessingLauncher", "get_extra_results update_main_process_results"),
     PrivateNames(".trainer.connectors.checkpoint_connector:_CheckpointConnector", "dump_checkpoint"),
+    PrivateNames(".trainer.connectors.checkpoint_connector:_CheckpointConnector", "_loaded_checkpoint"),
+    PrivateNames(".callbacks:ModelCheckpoint", "_last_checkpoint_saved _last_global_step_saved"),
+    PrivateNames(".callbacks:ModelCheckpoint", "_defer_save_until_validation", since=(2, 6)),
+    PrivateNames(".loops:_FitLoop", "_combined_loader_states_to_load on_advance_end on_run_start skip"),
+    PrivateNames(".utilities:CombinedLoader", "_load_state_dicts _state_dicts"),
+    PrivateNames(".loops.fetchers:_PrefetchDataFetcher", "batches"),
     PrivateNames(".trainer.connectors.logger_connector.result:_ResultCollection", "_forked_name _get_cache log"),
     PrivateNames(".trainer.connectors.logger_connector.result:_ResultMetric", "_computed _forward_cache"),
     PrivateNames(".trainer.connectors.signal_connector:_SignalConnector", "_sigterm_notifier_fn received_sigterm"),
@@ -66,6 +72,7 @@ STAGE_METHOD = "_run_stage"
 AFTER_CLOSURE_METHOD = "_after_closure"
 KILL_METHOD = "_terminate_all"
 STEPPED_BATCHES_KEY = "_batches_that_stepped"
+UNSAVED_CHECKPOINT_FIELDS = ("_last_checkpoint_saved", "_last_global_step_saved", "_defer_save_until_validation")
 METRIC_SYNC_SWITCHES = ("sync_on_compute", "_to_sync", "dist_sync_on_step")
 
 
@@ -187,6 +194,43 @@ def call_before_optimizer_step(precision_plugin: Any, callback: Callable[[Any], 
 
 def dump_checkpoint(trainer: Any) -> Any:
     return trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
+
+
+def get_checkpoint_connector(trainer: Any) -> Any:
+    """Return the object whose method `dump_checkpoint` collects each checkpoint."""
+    return trainer._checkpoint_connector
+
+
+def get_loaded_checkpoint(trainer: Any) -> Any:
+    """Return the checkpoint from which a Trainer resumes, until its loops start. Without one, it is empty."""
+    return trainer._checkpoint_connector._loaded_checkpoint
+
+
+def get_train_fetcher(trainer: Any) -> Any:
+    return trainer.fit_loop._data_fetcher
+
+
+def get_prefetched_batches(trainer: Any) -> Any:
+    """Return the batches that were read ahead of the training, or None if the step fetches its own."""
+    return getattr(trainer.fit_loop._data_fetcher, "batches", None)
+
+
+def get_loader_states(trainer: Any) -> Any:
+    return trainer.fit_loop._combined_loader._state_dicts()
+
+
+def load_loader_states(trainer: Any, states: list[Any]) -> None:
+    trainer.fit_loop._combined_loader._load_state_dicts(states)
+
+
+def discard_loader_states(trainer: Any) -> None:
+    """Keep the fit loop from loading the states of the loaders that its checkpoint has."""
+    trainer.fit_loop._combined_loader_states_to_load = []
+
+
+def list_epoch_metrics(trainer: Any) -> list[str]:
+    """Return the names that the training has logged with `on_epoch`."""
+    return [entry.meta.name for entry in trainer.fit_loop.epoch_loop._results.values() if entry.meta.on_epoch]
 
 
 def get_averaged_model(weight_averaging: Any) -> Any:
