@@ -38,7 +38,7 @@ PAGES = (
 PICTURE = ROOT / "docs" / "three_cases.png"
 TASKS = draw_tasks("all", drawn.KNOWN_SEED)
 BACKDOOR_TASKS = draw_tasks("backdoors", drawn.KNOWN_SEED)
-SCREENED = ADVISED["server"]
+SCREENED = ADVISED["fixed f"]
 VETTED = ADVISED["minority"] + drawn.SUFFIXES[WITHOUT_F]
 EXAMINED = [SCREENED, VETTED, ADVISED["gossip"]]
 """The aggregators whose weaknesses the page lists."""

@@ -12,17 +12,15 @@ import gc
 import json
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
 from benchmarks.accuracy.healthy_sites import Federation, Settings, draw_settings
 from byzflow.benchmark.tables import format_table
-from byzflow.registry.policies import list_policies
+from byzflow.registry.auto import ADVISED
 from byzflow_flower import Robust
 from byzflow_flower.cli.runs import silence_flower_log
-from byzflow_flower.robust.strategy import get_run
 
 PLAIN = "Flower's strategy"
 VARIANTS: dict[str, dict[str, Any]] = {
@@ -31,7 +29,7 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "validation": {"server_loss": True},
     "validation, latest sizes": {"server_loss": True, "sizes": "latest"},
     "no arguments": {},
-    "screened_mean": {"policy": list_policies("0.10")["fifth"]},
+    "screened_mean": {"aggregator": ADVISED["fixed f"]},
     "latest sizes": {"sizes": "latest"},
 }
 """The options of `Robust`. True stands for the federation's own value."""
@@ -46,10 +44,7 @@ def train_variant(federation: Federation, variant: str) -> tuple[float, float]:
     with silence_flower_log():
         strategy = federation.make_strategy()
         if variant != PLAIN:
-            policy = options.pop("policy", None)
             strategy = Robust(strategy, **options)
-            if policy is not None:  # as in a resumed run
-                get_run(strategy).set_rule(strategy, replace(strategy.rule, policy=policy))
         return federation.train_model(strategy)
 
 

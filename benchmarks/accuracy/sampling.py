@@ -19,18 +19,17 @@ import numpy as np
 
 import byzflow
 from benchmarks.accuracy.healthy_sites import CLASSES, FIRST_ID, Federation, Model, Settings, write_model
-from byzflow.aggregation.tolerance import DEFAULT_FRACTION
+from byzflow.aggregation.choice import DEFAULT_FRACTION
 from byzflow.benchmark.tables import format_table
-from byzflow.registry.policies import list_policies
 from byzflow_flower import Robust
 from byzflow_flower.cli.runs import silence_flower_log
-from byzflow_flower.robust.strategy import get_run
 
 SAMPLES = (3, 10), (5, 10), (4, 20), (10, 20), (7, 30), (5, 20)
 FIFTH_SAMPLES = (5, 10), (7, 10), (5, 20), (10, 20), (15, 20), (7, 30), (15, 30), (10, 40)
 LARGEST_F, NO_ARGUMENTS = "largest f", "no arguments"
 FAULTY_SHARE = 0.4
 ORACLE, EARLIER, CURRENT = COLUMNS = "oracle", "0.9", '"auto"'
+WITHOUT_SAFEGUARD = "vetted_mean(damp_drift=true, min_progress=0.5, stretch=true)"
 LABELS, BELOW_TRIGGER = "flipped labels", "reversed, just below the trigger"
 SCALES = {"times -2": -2, "times -8": -8, "times 10": 10, "times 100": 100}
 ONE_SITE = "healthy, one site's validation data"
@@ -98,9 +97,8 @@ def train_case(settings: Settings, case: str, column: str) -> tuple[float, int]:
     with silence_flower_log(), np.errstate(all="ignore"):
         if column == ORACLE:
             return federation.train_model(federation.make_strategy())[1], 0
-        strategy = Robust(federation.make_strategy(), server_loss=federation.compute_validation_loss)
-        if column == EARLIER:
-            get_run(strategy).set_rule(strategy, replace(strategy.rule, policy=list_policies(EARLIER)["minority"]))
+        aggregator = WITHOUT_SAFEGUARD if column == EARLIER else "auto"
+        strategy = Robust(federation.make_strategy(), aggregator, server_loss=federation.compute_validation_loss)
         _, accuracy = federation.train_model(strategy)
     honest = {f"node {FIRST_ID + site}" for site in range(federation.attackers, settings.sites)}
     return accuracy, len(honest.intersection(byzflow.make_verdict(strategy).suspects))

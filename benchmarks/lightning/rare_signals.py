@@ -24,11 +24,12 @@ from torch.nn import functional
 
 from benchmarks.lightning.faults import GradientFault, draw_garbage
 from byzflow import Aggregation
-from byzflow.aggregation.participation import DEFAULT, aggregate_round
+from byzflow.aggregation.participation import aggregate_round
 from byzflow.errors import ByzflowError
 from byzflow_lightning import RobustReducer
 
-RULES = (DEFAULT, "auto")
+CHAIN = "arc | caf"
+RULES = (CHAIN, "auto")
 FEATURES, BATCH_SIZE, TEST_SIZE = 20, 32, 5000
 SHIFT = 0.55  # of each feature of a positive sample
 TOKEN_EFFECT = 30.0  # on the target of a regression, whose noise is 1

@@ -14,8 +14,7 @@ import torch
 
 import byzflow
 from benchmarks.speed.operators import flower_step, memory
-from benchmarks.speed.operators.workloads import Workload
-from byzflow.aggregation.participation import DEFAULT
+from benchmarks.speed.operators.workloads import DEFAULT, Workload
 from byzflow.benchmark.tables import format_table
 
 SHAPES = ((5, 1_000_000), (10, 1_000_000), (30, 1_000_000), (100, 1_000_000), (1_000, 100_000))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from byzflow.aggregation.tolerance import Tolerance
-from byzflow.registry.policies import RULE_KEY, read_policy
+from byzflow.registry.policies import Policy
 from byzflow.verdicts.hosts import RoundHost
 
 
@@ -18,9 +18,10 @@ def convert_server(attributes: dict[str, Any], session_class: type, host: RoundH
     session.server_loss = attributes.pop("_server_loss")
     session.rule = attributes.pop("_rule", None)
     if session.rule is None:  # up to version 0.10; 0.9 stored only the rule of its policy
-        policy = attributes.pop("_policy", None) or read_policy({RULE_KEY: attributes.get("_auto_rule", "")})
+        policy = attributes.pop("_policy", None) or Policy(attributes.get("_auto_rule", ""))
         has_loss = session.server_loss is not None
-        session.rule = Tolerance(attributes["_spec"], attributes["_given_f"], policy=policy, has_validation=has_loss)
+        session.rule = Tolerance(attributes["_spec"], attributes["_given_f"], has_validation=has_loss)
+        object.__setattr__(session.rule, "policy", policy)
         session.pool = attributes.pop("_round_pool", None)
         session.tolerates_minority = session.rule.tolerates_minority
     return session.pack()

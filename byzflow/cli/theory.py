@@ -91,12 +91,12 @@ def _print_sampled_f(
     aggregators: tuple[str, ...], n: int, byzantine: int, sample: int, rounds: int, as_json: bool
 ) -> None:
     """Print the f of a round that draws a sample, and whether each aggregator withstands it."""
-    from byzflow.aggregation.participation import DEFAULT, RISK, compute_sample_f, find_min_sample_size
+    from byzflow.aggregation.participation import RISK, compute_sample_f, find_min_sample_size
     from byzflow.registry.spec import parse_aggregator
 
     f = compute_sample_f(n, byzantine, sample, rounds)
     verdicts = []
-    for aggregator in aggregators or (DEFAULT,):
+    for aggregator in aggregators or ("auto",):
         needed = find_min_sample_size(
             lambda f, aggregator=aggregator: parse_aggregator(aggregator, f), n, byzantine, rounds
         )

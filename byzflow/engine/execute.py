@@ -40,7 +40,7 @@ from byzflow.engine.screening import ScreenedMixing, screen_updates
 from byzflow.engine.short_call import run_small_call
 from byzflow.engine.sketch import SKETCH, Sketch, sum_with_sketch
 from byzflow.engine.walk import OPENED_STATE, RowsChainMixer, compute_stage_weights, has_state, needs_norms_at_most
-from byzflow.errors import ByzflowError, ContractError, ExtraError, LoweredF, NeedsWholeRows, NonFiniteRows, warn_caller
+from byzflow.errors import ByzflowError, ContractError, ExtraError, NeedsWholeRows, NonFiniteRows
 from byzflow.gram import Floats, Gram
 from byzflow.layout import CPU, Flat, call_on_rows, create_on_cpu
 from byzflow.operators import (
@@ -467,8 +467,8 @@ def _apply_nonfinite_policy(
 ) -> Call:
     """Return the call that `nonfinite` makes of these rows. `bad`, (n,) bool, marks those with NaN or Inf.
 
-    "raise" raises NonFiniteRows for them, and "keep" keeps them. "reject" removes them, and warns if the operator must
-    lower its f for the rest. Too few rows for the operator are an error.
+    "raise" raises NonFiniteRows for them, and "keep" keeps them. "reject" removes them. Too few rows for the
+    operator are an error.
     """
     flags = bad.tolist()
     rejected: tuple[int, ...] = ()
@@ -487,10 +487,6 @@ def _apply_nonfinite_policy(
     if not indices:
         raise NonFiniteRows(f"all {rows.n} rows hold NaN or Inf: nothing is left to aggregate")
     reduced = operator.for_rows_left(rejected, rows.n)
-    if reduced.declared < operator.declared:
-        change = f"f was lowered from {operator.declared} to {reduced.declared}"
-        advice = "to keep f, call byzflow.aggregate with nonfinite='vote'"
-        warn_caller(LoweredF(f"{len(rejected)} of {rows.n} rows hold NaN or Inf, so {change}: {advice}"))
     selected = select_extras(operator, extras, indices, rows.n)
     return Call(reduced, rows.take(indices), indices, {}, selected, nonfinite, bound)
 

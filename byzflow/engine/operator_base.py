@@ -164,23 +164,20 @@ class Operator:
     def for_rows_left(self, rejected: tuple[int, ...], n: int) -> Self:
         """Return the operator for the rows that are left of n, for rows without a neutral vector.
 
-        The rejected rows may come from honest participants. So f stays the same if the operator is valid for the rows
-        that are left. Otherwise f becomes the largest valid number, but not less than f minus the rejected rows.
+        The rejected rows may come from honest participants, so f stays the same.
 
         Raises
         ------
-        NotEnoughSenders : if no such f is valid.
+        NotEnoughSenders : if the rows that are left are too few for f.
         """
         remaining = self.without(rejected, n)
-        for reduction in range(len(rejected) + 1):
-            smaller = remaining.shrunk(reduction)
-            try:
-                smaller.check(n - len(rejected))
-                return smaller
-            except NotEnoughSenders as error:
-                problem = error
-        why = f": {len(rejected)} of {n} hold NaN or Inf{problem.why}"
-        raise NotEnoughSenders(problem.operator, problem.needed, problem.given, why)
+        try:
+            remaining.check(n - len(rejected))
+        except NotEnoughSenders as error:
+            remedy = "for updates or gradients, call byzflow.aggregate with nonfinite='vote'"
+            why = f": {len(rejected)} of {n} hold NaN or Inf; {remedy}"
+            raise NotEnoughSenders(error.operator, error.needed, error.given, why) from None
+        return remaining
 
     def starting_from(self, row: int) -> Self:
         """Return the operator that starts from this row. An operator that starts from no row stays as it is."""

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from byzflow.aggregation.choice import Group
 from byzflow.errors import ByzflowError
 from byzflow.federation import programs
 from byzflow.federation.clusters import GROUPS_SETTING, cluster
@@ -15,6 +16,7 @@ from byzflow.operators import Operator
 from byzflow.peers.network.messages import SERVER, NodeId
 from byzflow.peers.vector_aggregator import list_model_warnings
 from byzflow.topology.topology import Topology
+from byzflow.topology.varying import Varying
 
 
 def make_star(ids: Sequence[NodeId]) -> Topology:
@@ -43,9 +45,25 @@ def make_aggregator(operator: Operator, run: Run) -> NodeAggregator:
     return aggregator
 
 
-def is_default_weaker(run: Run) -> bool:
-    """Return whether "auto" differs from the default aggregator. They are equal for f = 0 and for the linear model."""
-    return bool(run.f) and run.solver is None
+def measure_group(
+    source: Topology | Varying | Sequence[Sequence[NodeId]] | None,
+    trainers: Collection[NodeId],
+    attackers: Collection[NodeId],
+    fraction: float,
+) -> Group:
+    """Return the participants that decide an omitted f, for a graph, for clusters, or for a star, which is None."""
+    senders = set(trainers)
+    if source is None:
+        return Group(max(1, round(fraction * len(senders))), len(senders), len(attackers))
+    if not isinstance(source, Topology | Varying):
+        return Group(min(len(senders.intersection(members)) for members in source), attackers=len(attackers))
+    graph = source.at(0) if isinstance(source, Varying) else source
+    size = min(1 + len(senders.intersection(graph.in_neighbours(node))) for node in graph.nodes)
+    most_attackers = len(attackers)  # all may meet at one node, if the graph changes
+    if len(attackers) > 1 and isinstance(source, Topology):
+        honest = (node for node in graph.nodes if node not in attackers)
+        most_attackers = max((len({*attackers} & {*graph.in_neighbours(node)}) for node in honest), default=0)
+    return Group(size, attackers=most_attackers, is_sparse=size < len(senders))
 
 
 def check_run(

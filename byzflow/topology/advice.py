@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from byzflow.aggregation.participation import DEFAULT_IN_GOSSIP, compute_sample_f, resolve_aggregator
+from byzflow.aggregation.participation import compute_sample_f, resolve_aggregator
 from byzflow.errors import SpecError
 from byzflow.operators import ClampedMixing, Operator
 from byzflow.topology.analysis import MAX_NODES_FOR_CUTS, analyse
@@ -68,7 +68,7 @@ def advise(
 ) -> Advice:
     """Check whether a topology tolerates this many Byzantine nodes in any position.
 
-    The aggregator is the default of gossip if not given, or `nnm | trimmed_mean` where each round draws neighbours.
+    The aggregator is `ios` if not given, or `nnm | trimmed_mean` where each round draws neighbours.
 
     In gossip with rho (see `byzflow.bounds.Bounds`), honest nodes move by L x - e, L their weighted Laplacian, with
     `|e|^2 <= 2 rho b / mu2 |L x|^2`. So they agree if sqrt(2 rho b / mu2) < min(1, 2 / lambda_max(L) - 1). Where each
@@ -80,7 +80,7 @@ def advise(
         raise SpecError(f"byzantine must be 1 to {len(graph) - 1} for a graph of {len(graph)} nodes, got {byzantine}")
     if isinstance(graph, Varying):
         return _advise_on_sampled_graph(graph, aggregator or "nnm | trimmed_mean", byzantine, rounds)
-    aggregator = aggregator or DEFAULT_IN_GOSSIP
+    aggregator = aggregator or "ios"
     if len(graph) > MAX_NODES_FOR_CUTS:
         raise SpecError(f"advice supports graphs of at most {MAX_NODES_FOR_CUTS} nodes, got {len(graph)}")
     f = min(byzantine, max(map(graph.degree, graph.nodes)))

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from byzflow.registry.policies import OLD_POOLING_KEY, RULE_KEY
-
 OLD_REDUCER_PARTS = ("aggregator", "operator", "_auto", "audit", "record", "_record", "_guard")
 
 
@@ -26,13 +24,6 @@ def convert_reducer_state(state: dict[str, Any]) -> dict[str, Any]:
         parts["loaded"] = state["_deferred"].checkpoint.get_loaded_state()
     settings = {name: value for name, value in state.items() if name not in OLD_REDUCER_PARTS}
     return {"_should_audit": state.get("_audits", True), **settings, "byzflow.parts": parts}
-
-
-def convert_choice_state(state: dict[str, Any]) -> dict[str, Any]:
-    """Return today's state of an `AutoChoice`, which once had a rule instead of a policy."""
-    fields = dict(state)
-    old_policy = {RULE_KEY: fields.pop("rule", ""), OLD_POOLING_KEY: fields.pop("pools_ranks", False)}
-    return {"policy": old_policy} | fields
 
 
 def convert_audit_state(state: dict[str, Any], audit_class: type) -> dict[str, Any]:

@@ -14,8 +14,7 @@ from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.cli import group
 from byzflow.errors import BrokenPlugin, SpecError, UnknownOperator
 from byzflow.ledger import _format_operator
-from byzflow.registry.auto import ADVISED, choose_policy, names_auto
-from byzflow.registry.policies import POLICIES, Policy, list_policies, read_policy
+from byzflow.registry.auto import ADVISED, names_auto
 from byzflow.registry.spec import parse_stored
 from tests.core.source_code import read_sources
 from tests.packaging.temporary_plugins import (
@@ -82,7 +81,6 @@ def test_plain_calls_take_a_rule_without_history(monkeypatch: pytest.MonkeyPatch
 
 def test_gossip_has_its_own_rule() -> None:
     assert str(resolve_aggregator("auto", 1, own=True)) == "screened_gossip(f=1, damp_drift=true)"
-    assert str(resolve_aggregator(None, 1, own=True)) == "ios(f=1)"
     assert resolve_aggregator("auto(f=1)", own=True) == resolve_aggregator("auto", 1, own=True)
 
 
@@ -114,25 +112,10 @@ def test_commands_tell_of_auto() -> None:
     assert "byzflow show auto" in invoke_cli("list")
     assert all(advised in json.loads(invoke_cli("show", "auto", "--json"))["text"] for advised in ADVISED.values())
     assert SINGLE_CALL in invoke_cli("show", "auto")
-    assert ADVISED["server"] in invoke_cli("theory", "auto", "--n", "10", "--f", "2")
+    assert "adaptive_mean" in invoke_cli("theory", "auto", "--n", "10", "--f", "2")
     assert "screened_gossip" in invoke_cli("advise", "k_regular:4", "--nodes", "10", "--aggregator", "auto")
 
 
 def test_no_error_recommends_an_aggregator_that_the_manual_calls_unsafe():
     advice = re.compile(r"\b(use|take|try|choose) ['\"]?(arc|caf|ios|bounded_mean)\b")
     assert [module for module, code in read_sources().items() if advice.search(code)] == []
-
-
-@pytest.mark.parametrize("release", POLICIES)
-def test_a_stored_policy_outlasts_a_release_with_the_same_rules(release, monkeypatch):
-    stored = list_policies(release)
-    monkeypatch.setitem(POLICIES, "9.0", {(kind,): Policy(policy.rule) for kind, policy in stored.items()})
-    for kind, policy in stored.items():
-        resumed = choose_policy("auto", kind, read_policy(policy.make_state()))
-        assert (resumed.rule, resumed.statistics, resumed.metrics) == (policy.rule, policy.statistics, policy.metrics)
-
-
-@pytest.mark.parametrize(("keys", "metrics"), [({}, "pooled"), ({"auto_pools_ranks": True}, "healthy ranks")])
-def test_ranks_without_a_stored_release_keep_their_metrics(keys, metrics, monkeypatch):
-    monkeypatch.setitem(POLICIES, "9.0", {("ddp",): Policy("monitored_mean")})
-    assert read_policy({"auto_rule": "monitored_mean", **keys}).metrics == metrics

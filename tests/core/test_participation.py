@@ -11,7 +11,6 @@ from torch import Tensor
 
 import byzflow
 from byzflow.aggregation.participation import (
-    DEFAULT,
     LogBackoff,
     aggregate_round,
     cap_weights,
@@ -77,7 +76,7 @@ def test_a_row_that_is_not_finite_does_not_make_room_for_two_malicious_ones() ->
 
 
 def test_three_participants_of_which_one_never_answers_still_train() -> None:
-    result = aggregate_round(resolve_aggregator(f=1), draw_honest_vectors(2), missing=1)
+    result = aggregate_round(resolve_aggregator("arc | caf", 1), draw_honest_vectors(2), missing=1)
     assert result.value.min() > 0
     assert result.votes == 1
 
@@ -116,13 +115,9 @@ def test_per_row_state_follows_its_rows() -> None:
     torch.testing.assert_close(torch.stack(list(history)), rows + later.nan_to_num(0))
 
 
-def test_the_default_and_settings_that_protect_nobody() -> None:
-    assert str(resolve_aggregator(f=2)) == "arc(f=2) | caf(f=2)" == str(byzflow.parse(DEFAULT, f=2))
-    assert str(resolve_aggregator(f=2, own=True)) == "ios(f=2)"
-    assert str(resolve_aggregator(f=0)) == str(resolve_aggregator(f=0, own=True)) == "mean"
+def test_settings_that_protect_nobody() -> None:
     assert resolve_aggregator(byzflow.parse("median"), 2).min_senders == 5
     for aggregator, f, message in [
-        (None, None, "give f, or an aggregator"),
         ("mean", 3, "so f=3 has no effect"),
         ("trimmed_mean(f=1)", 2, "has f=1.*f=2"),
         ("cs_plus", 1, "own vector"),
@@ -149,8 +144,8 @@ def test_the_f_of_a_sample(n: int, byzantine: int, sample: int, f: int) -> None:
 def test_the_f_of_a_sample_at_its_limits() -> None:
     assert compute_sample_f(10, 2, 10, draws=100) == 2  # everybody takes part
     assert compute_sample_f(10, 0, 5, draws=100) == 0
-    assert find_min_sample_size(lambda f: resolve_aggregator(f=f), 50, 10, draws=100) == 17
-    assert find_min_sample_size(lambda f: resolve_aggregator(f=f), 10, 5, draws=100) is None
+    assert find_min_sample_size(lambda f: resolve_aggregator("arc | caf", f), 50, 10, draws=100) == 17
+    assert find_min_sample_size(lambda f: resolve_aggregator("arc | caf", f), 10, 5, draws=100) is None
     with pytest.raises(SpecError, match="1 <= sample <= n"):
         compute_sample_f(10, 2, 11, draws=1)
 

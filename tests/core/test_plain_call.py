@@ -7,19 +7,18 @@ import torch
 
 import byzflow
 from byzflow.aggregation.participation import aggregate_round
-from byzflow.errors import ExtraError, LoweredF, NotEnoughSenders, SpecError
+from byzflow.errors import ExtraError, NotEnoughSenders, SpecError
 
 ROWS = [[1], [0.9], [math.nan], [1e6], [1e6]]
 AGGREGATORS = ["arc | caf", "trimmed_mean", "median", "nnm | geometric_median", "layerwise(rule=caf)"]
 
 
 @pytest.mark.parametrize("aggregator", AGGREGATORS)
-def test_a_lowered_f_warns_once_at_the_callers_line(aggregator):
+def test_a_nan_never_lowers_f(aggregator):
     operator = byzflow.parse(aggregator, f=2)
     for call in (operator, operator.explain, lambda rows: byzflow.aggregate(aggregator, rows.tolist(), f=2)):
-        with pytest.warns(LoweredF, match=r"1 of 5 rows .* from 2 to 1.*nonfinite='vote'") as caught:
+        with pytest.raises(NotEnoughSenders, match=r"1 of 5 hold NaN .*nonfinite='vote'"):
             call(torch.tensor(ROWS))
-        assert [warning.filename for warning in caught] == [__file__]
 
 
 @pytest.mark.filterwarnings("error")

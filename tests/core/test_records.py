@@ -11,7 +11,7 @@ from flwr.app import ArrayRecord
 from torch import nn
 
 import byzflow
-from byzflow.errors import LoweredF, NonFiniteRows, RowsError, SpecError
+from byzflow.errors import NonFiniteRows, NotEnoughSenders, RowsError, SpecError
 
 
 def test_state_dicts_of_a_model_with_batch_norm() -> None:
@@ -156,7 +156,7 @@ def test_a_mask_with_inf_is_a_constant(nonfinite):
 def test_a_statistic_with_nan_follows_the_policy():
     rows = [{"w": torch.ones(1), "running_var": torch.tensor([value])} for value in (1.0, 2.0, torch.nan, 1e6, 1e6)]
     assert byzflow.aggregate("caf", rows, f=2, nonfinite="vote")["running_var"] == 2
-    with pytest.warns(LoweredF):
+    with pytest.raises(NotEnoughSenders):
         byzflow.aggregate("caf", rows, f=2)
     with pytest.raises(NonFiniteRows, match="row 2"):
         byzflow.aggregate("caf", rows, f=2, nonfinite="raise")

@@ -10,8 +10,8 @@ import torch
 import byzflow
 from byzflow.aggregation.tolerance import Tolerance
 from byzflow.registry import plugins
-from byzflow.registry.policies import list_policies
 
+WITHOUT_SAFEGUARD = "vetted_mean(damp_drift=true, min_progress=0.5, stretch=true)"
 SIZES = dict.fromkeys(range(10), 1)
 
 
@@ -53,7 +53,7 @@ def test_a_faulty_majority_of_a_sample_is_dropped_and_frames_nobody(rule, factor
 
 @pytest.mark.medium
 def test_the_rule_of_version_0_9_keeps_its_result():
-    server = byzflow.RobustServer(list_policies("0.9")["minority"].rule, server_loss=compute_loss, sizes=SIZES)
+    server = byzflow.RobustServer(WITHOUT_SAFEGUARD, server_loss=compute_loss, sizes=SIZES)
     assert np.diff([compute_loss(model) for model in train(server, -8)]).max() > 0.1
 
 
@@ -87,7 +87,7 @@ def test_a_large_sample_of_10000_members_keeps_the_limit_on_calls():
 
 
 @pytest.mark.sweep(quick=1)
-@pytest.mark.parametrize(("rule", "drops_site"), [("auto", False), (list_policies("0.9")["minority"].rule, True)])
+@pytest.mark.parametrize(("rule", "drops_site"), [("auto", False), (WITHOUT_SAFEGUARD, True)])
 def test_a_weak_signal_drops_no_healthy_site(rule, drops_site):
     random = np.random.default_rng(0)
     optimum, *local_optima = 1 + 0.3 * random.normal(size=(4, 10))

@@ -68,7 +68,6 @@ def unwrap_results(results: list[Aggregation | Exception]) -> list[Aggregation]:
 @pytest.mark.parametrize("has_nan", [False, True], ids=["finite", "one NaN"])
 @pytest.mark.parametrize("d", [1, 2, 1000])
 @pytest.mark.parametrize("spec", RULES)
-@pytest.mark.filterwarnings("ignore::byzflow.errors.LoweredF")
 def test_shards_give_the_parts_of_the_whole(spec: str, d: int, has_nan: bool) -> None:
     x = torch.randn(9, d, generator=torch.Generator().manual_seed(d)) + 3
     if has_nan:

@@ -15,8 +15,6 @@ from byzflow.benchmark.drawn.clients import prepare_clients
 from byzflow.benchmark.drawn.runner import run_cell
 from byzflow.benchmark.drawn.tasks import draw_task
 from byzflow.errors import ArgumentError, SpecError
-from byzflow.registry.auto import choose_policy
-from byzflow.registry.policies import read_policy
 from tests.tiers import weekly_case
 
 RELEASED_RULE = "validated_mean(readmission=0.5, memory=true)"
@@ -117,10 +115,6 @@ def test_a_resume_changes_nothing():
         resumed.server.load_state_dict(state)
         assert whole.train_rounds(1).suspects == resumed.train_rounds(1).suspects
     assert torch.equal(whole.model, resumed.model)
-    assert (
-        choose_policy("auto", "server", read_policy({"auto_rule": RELEASED_RULE}), has_validation=True).rule
-        == RELEASED_RULE
-    )
 
 
 @pytest.mark.parametrize(("rule", "max_calls"), [(RELEASED_RULE, 30), ("validated_mean", 41), ("loss_selection", 90)])

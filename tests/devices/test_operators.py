@@ -1,6 +1,5 @@
 """Every operator gives the CPU's results on a device: as it is, without float64, and as torch's default device."""
 
-import warnings
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -13,7 +12,7 @@ from byzflow.aggregation.participation import aggregate_round
 from byzflow.engine import tile_math
 from byzflow.engine.row_audit import measure_distances
 from byzflow.engine.stack import run_stack
-from byzflow.errors import ByzflowError, ExtraError, LoweredF
+from byzflow.errors import ByzflowError, ExtraError
 from byzflow.gram import Gram
 from byzflow.layout import supports_float64
 from byzflow.passes import compute_inner_products
@@ -40,8 +39,7 @@ OPERATORS |= {spec: byzflow.parse(spec, f=2) for spec in CHAINS}
 def run_two_rounds(operator, rows, extras):
     """Return the results of a first round, and of a second with its state and with NaN in one row."""
     first = operator.explain(rows[0], **extras)
-    with warnings.catch_warnings(action="ignore", category=LoweredF):
-        return first, operator.explain(rows[1], **{**extras, **first.state})
+    return first, operator.explain(rows[1], **{**extras, **first.state})
 
 
 @pytest.mark.parametrize("name", OPERATORS)

@@ -34,7 +34,9 @@ from byzflow.experiments.plan import PRESETS, read_plan
 from byzflow.experiments.store import Result, Store
 from byzflow.experiments.trainer import train_for_peer
 from byzflow.registry import plugins as registry
+from byzflow.registry.auto import ADVISED
 from tests.preloaded import preloaded_python
+from tests.released.future_release import patch_auto_rule
 from tests.tiers import weekly_except
 
 
@@ -253,7 +255,7 @@ def test_a_stored_sweep_resumes_after_an_upgrade(data: dict[str, Any], id: str) 
 
 
 @pytest.mark.parametrize(
-    ("graph", "default", "usual"), [("star", "DEFAULT", "arc | caf"), ("complete", "DEFAULT_IN_GOSSIP", "ios")]
+    ("graph", "default", "usual"), [("star", "server", ADVISED["server"]), ("complete", "gossip", ADVISED["gossip"])]
 )
 def test_another_default_aggregator_is_another_run(
     monkeypatch: pytest.MonkeyPatch, graph: str, default: str, usual: str
@@ -262,7 +264,7 @@ def test_another_default_aggregator_is_another_run(
     plain: dict[str, Any] = {"nodes": {"byzantine": 2}, "federation": {"topology": graph}}
     named = plain | {"aggregation": {"aggregator": usual}}
     before = compute_run_id(convert_to_struct(plain, Config, ""))
-    monkeypatch.setattr(f"byzflow.aggregation.participation.{default}", "median")
+    patch_auto_rule(monkeypatch, default, "median")
     assert compute_run_id(convert_to_struct(plain, Config, "")) != before
     assert compute_run_id(convert_to_struct(named, Config, "")) == before
 

@@ -1,4 +1,4 @@
-"""The aggregator "auto" in federations, files and sweeps. A run that is resumed keeps its rule."""
+"""The aggregator "auto" in federations, files and sweeps. A resumed run takes today's rule."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def invoke_cli(*arguments: Any) -> str:
     [
         ("star", {}, SERVER_RULE_WITH_F),
         ("star", {"aggregation.f": None, "nodes.byzantine": 1, "attack.name": "sign_flip"}, SERVER_RULE_WITH_F),
-        ("star", {"aggregation.f": None}, "mean"),
+        ("star", {"aggregation.f": None}, "adaptive_mean(f=1)"),
         ("star", {"model.name": "linear"}, "arc(f=1) | bounded_mean(f=1)"),
         ("complete", {}, "screened_gossip(f=1, damp_drift=true)"),
     ],
@@ -67,7 +67,7 @@ def test_heads_of_clusters_have_no_advised_rule() -> None:
 
 
 @pytest.mark.parametrize(("graph", "kind"), [("star", "server"), ("complete", "gossip")])
-def test_a_resumed_federation_keeps_its_rule(
+def test_a_resumed_federation_takes_todays_rule_and_logs_that_once(
     graph: str, kind: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def make_federation(f: int, resume: bool) -> Federation:
@@ -80,13 +80,13 @@ def test_a_resumed_federation_keeps_its_rule(
     patch_auto_rule(monkeypatch, kind, "trimmed_mean")
     for rounds in (2, 3):
         resumed = make_federation(1, resume=True)
-        assert (resumed.aggregator, len(resumed.train(1))) == (first, rounds)
+        assert (resumed.aggregator, len(resumed.train(1))) == ("trimmed_mean(f=1)", rounds)
+    assert caplog.text.count(f"used {first}, and continues with trimmed_mean(f=1)") == 1
     with pytest.raises(FederationError, match="aggregator"):
         make_federation(2, resume=True).train(1)
-    assert make_federation(1, resume=False).aggregator == "trimmed_mean(f=1)"
 
 
-def test_the_runners_of_byzpy_take_and_keep_their_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_runners_of_byzpy_take_todays_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def make_federation(resume: bool) -> Federation:
         return PeerToPeer(
             make_linear_learners(5), [], "complete", "auto", f=1, checkpoint=Checkpoint(tmp_path, 1, resume)
@@ -95,29 +95,28 @@ def test_the_runners_of_byzpy_take_and_keep_their_rule(tmp_path: Path, monkeypat
     assert ParameterServer(make_linear_learners(5), [], "auto", f=1).federation.aggregator == SERVER_RULE_WITH_F
     make_federation(resume=False).train(1)
     patch_auto_rule(monkeypatch, "gossip", "median")
-    assert make_federation(resume=True).aggregator == "screened_gossip(f=1, damp_drift=true)"
+    resumed = make_federation(resume=True)
+    assert (resumed.aggregator, len(resumed.train(1))) == ("median(f=1)", 2)
 
 
-def test_byzflow_run_resumes_with_its_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_byzflow_run_resumes_with_todays_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (file := tmp_path / "run.toml").write_text(
         f'{RUN_TOML}aggregation.aggregator = "auto"\nfederation.checkpoint = "run"'
     )
     assert f'"auto" selects {SERVER_RULE_WITH_F}' in invoke_cli("run", file)
     patch_auto_rule(monkeypatch, "server", "trimmed_mean")
-    for rounds in (2, 3):
-        assert f"{SERVER_RULE_WITH_F}, as when" in invoke_cli(
-            "run", file, "--resume", "--set", f"federation.rounds={rounds}"
-        )
-    assert SERVER_RULE_WITH_F in invoke_cli("run", file, "--resume", "--check")
-    assert "trimmed_mean" in invoke_cli("run", file, "--check")
+    output = invoke_cli("run", file, "--resume", "--set", "federation.rounds=2")
+    assert '"auto" selects trimmed_mean(f=1)' in output
+    assert "1 rounds are done" in output
 
 
-def test_a_server_among_processes_resumes_with_its_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_server_among_processes_resumes_with_todays_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     values = AUTO | {"federation.checkpoint": str(tmp_path), "federation.resume": True}
     for rounds in (1, 2, 3):
         deployment = make_deployment(make_config(values | {"federation.rounds": rounds}))
         outcomes = asyncio.run(run_processes(make_processes(deployment).values()))
-        assert (str(deployment.operator), outcomes["server"].rounds) == (SERVER_RULE_WITH_F, rounds)
+        assert outcomes["server"].rounds == rounds
+        assert str(deployment.operator) == (SERVER_RULE_WITH_F if rounds == 1 else "trimmed_mean(f=1)")
         patch_auto_rule(monkeypatch, "server", "trimmed_mean")
 
 

@@ -9,7 +9,6 @@ import byzflow
 from byzflow.federation import Checkpoint, Reports, Rounds
 from byzflow.ledger import check
 from byzflow.registry.auto import ADVISED
-from tests.released.future_release import patch_auto_rule
 
 pytestmark = pytest.mark.medium
 
@@ -79,13 +78,10 @@ def test_a_stack_damps_as_single_nodes_do(graph, churn, monkeypatch):
     assert [report.unusual for report in stacked_history] == [report.unusual for report in history]
 
 
-@pytest.mark.parametrize("rule", [ADVISED["gossip"], "screened_gossip"])
-def test_a_resumed_run_keeps_its_rule_and_its_drift(rule, tmp_path, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch_auto_rule(patch, "gossip", rule)
-        train_noisy_nodes(count=8, checkpoint=Checkpoint(tmp_path))
+def test_a_resumed_run_keeps_its_drift(tmp_path):
+    train_noisy_nodes(count=8, checkpoint=Checkpoint(tmp_path))
     _, resumed = train_noisy_nodes(count=8, checkpoint=Checkpoint(tmp_path, resume=True))
-    assert torch.equal(resumed, train_noisy_nodes(rule)[1])
+    assert torch.equal(resumed, train_noisy_nodes()[1])
 
 
 def test_a_ledger_repeats_the_damping(tmp_path):

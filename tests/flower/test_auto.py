@@ -32,7 +32,7 @@ SERVER_RULE_WITH_F = expand_auto("auto(f=1)", SERVER_RULE, None)
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("options", [{"f": 2}, {"fraction": 0.2}, {"f": 1, "per_layer": True}])
 def test_auto_trains_as_its_rule_and_logs_it(options: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
-    named = Robust(FedAvg(), SERVER_RULE, **options)
+    named = Robust(FedAvg(), ADVISED["fixed f"] if "per_layer" in options else SERVER_RULE, **options)
     expected = to_numpy(run_strategy(named, make_grid()).arrays)
     with caplog.at_level("INFO", "flwr"):
         strategy = Robust.from_run_config(FedAvg(), {"aggregator": "auto"}, **options)
@@ -49,27 +49,25 @@ def test_without_attackers_it_is_the_mean() -> None:
 
 @pytest.mark.medium
 @pytest.mark.parametrize("spec", ["auto", "momentum | auto"])
-def test_a_resumed_run_keeps_its_rule(
+def test_a_resumed_run_takes_todays_rule_and_logs_that_once(
     spec: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    whole = run_strategy(Robust(FedAvg(), spec, f=1), make_grid(), rounds=5)
     train_until_interrupted(Robust(FedAvg(), spec, f=1, checkpoint=tmp_path), at=2)
-    patch_auto_rule(monkeypatch, "server", "krum")
-    train_until_interrupted(Robust(FedAvg(), spec, f=1, checkpoint=tmp_path), at=4)
+    patch_auto_rule(monkeypatch, "server" if spec == "auto" else "fixed f", "krum")
+    strategy = Robust(FedAvg(), spec, f=1, checkpoint=tmp_path)
     with caplog.at_level("INFO", "flwr"):
-        resumed = run_strategy(Robust(FedAvg(), spec, f=1, checkpoint=tmp_path), make_grid(), rounds=5)
-    for name, values in to_numpy(whole.arrays).items():
-        np.testing.assert_allclose(to_numpy(resumed.arrays)[name], values, atol=1e-6)
-    assert f"{SERVER_RULE_WITH_F}, as when this run began" in caplog.text
-    assert "krum" in str(Robust(FedAvg(), spec, f=1).operator)
+        train_until_interrupted(Robust(FedAvg(), spec, f=1, checkpoint=tmp_path), at=4)
+        run_strategy(strategy, make_grid(), rounds=5)
+    assert caplog.text.count("and continues with krum") == 1
+    assert "krum" in strategy.audit[-1].operator
 
 
-def test_a_saved_state_binds_only_auto(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_saved_state_binds_no_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Robust(FedAvg(), "auto", f=1).save_state(tmp_path / "auto")
     Robust(FedAvg(), "median", f=1).save_state(tmp_path / "median")
     patch_auto_rule(monkeypatch, "server", "krum")
     for spec, file, expected in [
-        ("auto", "auto", "screened_mean"),
+        ("auto", "auto", "krum"),
         ("auto", "median", "krum"),
         ("median", "auto", "median"),
     ]:

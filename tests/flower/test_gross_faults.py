@@ -1,14 +1,11 @@
 """Without f and validation data, a server raises f under gross faults, and restores the length of FedAvg's step."""
 
 import logging
-from dataclasses import replace
 
 import numpy as np
 import pytest
 
 import byzflow
-from byzflow.registry.policies import list_policies
-from byzflow_flower.robust.strategy import get_run
 from tests.flower.gross_faults import FAULTS, START, D, make_reply, protect, train
 
 
@@ -90,15 +87,6 @@ def test_only_unequal_counts_stretch_the_step_after_round_one():
     ratios = train_with_large_site(protect()) / usual
     assert ratios[[0, -1]] == pytest.approx([1, 3])
     assert train_with_large_site(protect(), examples=10) == pytest.approx(usual)
-
-
-def test_a_resumed_run_keeps_the_earlier_rule(tmp_path):
-    earlier = protect()
-    get_run(earlier).set_rule(earlier, replace(earlier.rule, policy=list_policies("0.10")["server"]))
-    earlier.save_state(tmp_path / "state")
-    resumed = protect()
-    resumed.load_state(tmp_path / "state")
-    assert train_with_large_site(resumed) == pytest.approx(train_with_large_site(protect("auto", f=1)))
 
 
 def test_the_stretch_keeps_an_array_nonnegative():

@@ -21,7 +21,6 @@ from tests.flower.federation import (
     to_numpy,
     to_record,
 )
-from tests.released.future_release import patch_newest_release
 
 MEAN, VARIANCE, COUNTER = "bn.running_mean", "bn.running_var", "bn.num_batches_tracked"
 START = {"w": np.zeros(50), MEAN: np.full(3, 8.0), VARIANCE: np.full(3, 64.0), COUNTER: np.array(0)}
@@ -102,15 +101,6 @@ def test_differences_give_the_same_statistics_as_models():
 )
 def test_named_rules_keep_the_median(train_federation, options):
     np.testing.assert_allclose(train_federation(train_site, 1, f=1, **options)[MEAN], train_site(START, 3)[MEAN])
-
-
-def test_a_resumed_earlier_rule_keeps_the_median(tmp_path, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch_newest_release(patch, "0.8")
-        model = train_with_flower(train_site, 1, f=1, checkpoint=tmp_path)
-    np.testing.assert_allclose(
-        train_with_flower(train_site, 2, f=1, checkpoint=tmp_path)[MEAN], train_site(model, 3)[MEAN]
-    )
 
 
 @on_both_servers

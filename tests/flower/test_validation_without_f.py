@@ -8,11 +8,11 @@ from flwr.serverapp.strategy import FedAvg
 
 import byzflow
 from byzflow.errors import SpecError, TooFewClients
-from byzflow.registry.policies import list_policies
+from byzflow.registry.auto import ADVISED
 from byzflow_flower import Robust, legacy
 from tests.flower.federation import make_client, make_grid, make_reply, measure_target_distance, run_strategy, to_numpy
 from tests.flower.unreliable_grids import train_until_interrupted
-from tests.released.future_release import patch_newest_release
+from tests.released.future_release import patch_auto_rule
 
 SIGN_FLIPPING_CLIENT = make_client(
     lambda message, arrays, metrics: make_reply(message, {k: -9 * v for k, v in arrays.items()}, metrics)
@@ -77,16 +77,16 @@ def test_a_resume_keeps_the_result_and_f(tmp_path):
 
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("declared_f", "f"), [(None, 3), (1, 1)])
-@pytest.mark.parametrize("release", ["0.7", "0.8"])
-def test_an_earlier_rule_resumes_with_the_f_of_the_new_call(release, declared_f, f, tmp_path, monkeypatch):
+@pytest.mark.parametrize("rule", ["validated_mean(readmission=0.5, memory=true, harm_tolerance=0.3)", "vetted_mean"])
+def test_an_earlier_run_resumes_with_the_rule_and_the_f_of_the_new_call(rule, declared_f, f, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch_newest_release(patch, release)
+        patch_auto_rule(patch, "validated", rule)
         train_until_interrupted(
             Robust(FedAvg(), "auto", f=1, server_loss=measure_target_distance, checkpoint=tmp_path), at=2
         )
     strategy = Robust(FedAvg(), f=declared_f, server_loss=measure_target_distance, checkpoint=tmp_path)
     run_strategy(strategy, make_grid())
-    assert strategy.operator == byzflow.parse(list_policies(release)["validated"].rule, f=f)
+    assert strategy.operator == byzflow.parse(ADVISED["validated" if declared_f else "minority"], f=f)
 
 
 def test_the_older_api_needs_no_f_either():

@@ -7,7 +7,6 @@ import torch
 import byzflow
 from byzflow.aggregation.common_numbers import restore_equal
 from byzflow.operators import CoordinateWise
-from byzflow.registry.policies import RELEASE_KEY
 from byzflow_aggregators.layerwise import Layerwise
 from tests.guarantees.hosts import run
 from tests.guarantees.setups import SERVERS, STARS, Setup, on_setups
@@ -118,13 +117,3 @@ def test_f_senders_decide_no_number():
     start, models = make_models()
     server = byzflow.RobustServer(f=2)
     assert server.aggregate(dict.fromkeys(models) | {0: models[0], 1: models[0]}, start=start).value.equal(start)
-
-
-def test_a_run_of_an_earlier_release_keeps_its_result():
-    start, models = make_models()
-    state = byzflow.RobustServer(f=2).state_dict()
-    assert RELEASE_KEY in state["tree"]
-    server = byzflow.RobustServer(f=2)
-    server.load_state_dict(state | {"tree": state["tree"].replace('"0.15"', '"0.14"')})
-    result = server.aggregate(models, start=start).value
-    assert result[0, 0] != 0

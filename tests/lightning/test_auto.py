@@ -27,7 +27,7 @@ def test_the_rule_is_that_for_ranks() -> None:
     assert str(RobustDDP().reducer.aggregator) == str(RobustDDP("auto").reducer.aggregator) == DDP_RULE
 
 
-def test_virtual_workers_resume_with_their_rule(
+def test_virtual_workers_resume_with_todays_rule(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fit_with_virtual_workers(epochs: int, **options: Any) -> tuple[Any, Any]:
@@ -38,11 +38,12 @@ def test_virtual_workers_resume_with_their_rule(
 
     uninterrupted, _ = fit_with_virtual_workers(2)
     fit_with_virtual_workers(1)[1].save_checkpoint(tmp_path / "first.ckpt")
-    patch_auto_rule(monkeypatch, "ddp", "median")
     resumed, _ = fit_with_virtual_workers(2, ckpt_path=tmp_path / "first.ckpt")
     assert measure_weight_gap(uninterrupted, resumed) == 0
-    assert f'"auto" selects {DDP_RULE}, as when this run began' in caplog.text
-    assert measure_weight_gap(uninterrupted, fit_with_virtual_workers(2)[0]) > 0
+    patch_auto_rule(monkeypatch, "ddp", "median")
+    changed, _ = fit_with_virtual_workers(2, ckpt_path=tmp_path / "first.ckpt")
+    assert measure_weight_gap(uninterrupted, changed) > 0
+    assert caplog.text.count("and continues with median(f=1)") == 1
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
@@ -62,15 +63,14 @@ def test_virtual_workers_exclude_an_attacker_within_twenty_steps():
     assert workers.aggregation.weights.tolist() == [0, 0.25, 0.25, 0.25, 0.25]
 
 
-def test_a_reducer_takes_the_rule_of_its_state(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reducer_keeps_todays_rule_with_any_state(monkeypatch: pytest.MonkeyPatch) -> None:
     state, named_state = (RobustReducer(name, f=1).state_dict() for name in ("auto", "krum"))
     patch_auto_rule(monkeypatch, "ddp", "median")
     reducer = RobustReducer("auto", f=1)
     reducer.load_state_dict(named_state)
     assert reducer.aggregator.name == "median"
     reducer.load_state_dict(state)
-    assert str(reducer.aggregator) == DDP_RULE
-    assert reducer.state_dict() == state
+    assert reducer.aggregator.name == "median"
 
 
 @pytest.mark.usefixtures("single_rank_group")
@@ -84,7 +84,7 @@ def test_an_attached_reducer_never_changes_the_rule_in_silence(
     assert '"auto" selects mean' in caplog.text
     reducer.load_state_dict(state)
     reducer.load_state_dict(state | {"auto_rule": "median"})
-    assert '"auto" selects median(f=1), as when this run began' in caplog.text
+    assert "used median, and continues with mean" in caplog.text
 
 
 @pytest.mark.parametrize("spec", ["bucketing | auto", "momentum | auto", "layerwise(rule=auto)"])
@@ -125,7 +125,7 @@ def test_a_run_resumes_with_other_ranks_or_another_rule(run_on_ranks):
     assert runs["three ranks"] == [1 / 3] * 3
     assert runs["suspects without it"] == []
     assert runs["median"] == "median(f=1)"
-    assert runs["older rule"] == [OLDER_RULE] * 2
+    assert runs["older rule"] == [DDP_RULE] * 2
 
 
 @pytest.mark.slow

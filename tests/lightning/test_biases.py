@@ -8,7 +8,6 @@ import pytest
 
 import byzflow
 from byzflow_lightning import VirtualWorkers
-from byzflow_lightning.reducer.auto_choice import AutoChoice
 from tests.lightning import biases
 from tests.lightning.biases import ONSET, SAVED_STEP, WAYS
 from tests.lightning.rank_training import QUIET_OPTIONS
@@ -95,10 +94,3 @@ def test_virtual_workers_run_the_same_rule(momentum):
     workers = VirtualWorkers(4, 1, aggregator="auto", momentum=momentum, split=split_batch)
     pl.Trainer(accelerator="cpu", max_epochs=1, callbacks=[workers], **QUIET_OPTIONS).fit(Workers())
     assert re.search(r"rank 0 .* since about step 0, most in net\.second\.weight", str(byzflow.make_verdict(workers)))
-
-
-def test_a_run_of_0_13_says_once_that_it_keeps_its_choices():
-    choice = AutoChoice.of("auto", 1).read_state({"auto_rule": "monitored_mean", "auto_release": "0.13"})
-    line = choice.describe_rule_and_mode(choice.create_aggregator())
-    assert line.count("as when this run began") == 1
-    assert "may exclude" in line

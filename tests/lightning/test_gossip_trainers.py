@@ -13,7 +13,6 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from byzflow import make_verdict
 from byzflow.errors import ModelError
 from byzflow_lightning import RobustGossip
-from byzflow_lightning.gossip.run import PROGRESS_KEY
 from tests.federation.loop_peers import are_equal, flatten_model
 from tests.lightning import gossip_sites as sites
 from tests.lightning.gossip_sites import fit_sites, make_batches, make_modules
@@ -567,19 +566,3 @@ def test_a_threshold_stops_between_mixes_and_patience_does_not(threshold, steps)
     gossip = {"every_n_steps": 99, "local": ["offsets.*"]}
     results = fit_sites(make_modules(Improving), make_stoppers, gossip, val_check_interval=1, max_steps=8)
     assert [trainer.global_step for trainer, _ in results] == [steps] * 3
-
-
-@pytest.mark.parametrize("has_release", [True, False])
-def test_a_resumed_trainer_keeps_its_rule(has_release, tmp_path):
-    file = tmp_path / "last.ckpt"
-    fit_sites(
-        make_modules(sites.Plain),
-        lambda index: [] if index else [callbacks.ModelCheckpoint(tmp_path, "last")],
-        max_epochs=1,
-    )
-    if not has_release:
-        checkpoint = torch.load(file)
-        del checkpoint[PROGRESS_KEY]["auto_release"]
-        torch.save(checkpoint, file)
-    results = fit_sites(make_modules(sites.Plain), checkpoints=[file] * 3, max_epochs=2)
-    assert [gossip._peer._mixer.operator.fully_connected for _, gossip in results] == [has_release] * 3

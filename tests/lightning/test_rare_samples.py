@@ -11,7 +11,7 @@ from sklearn.datasets import load_digits
 from torch import nn
 
 from benchmarks.lightning import rare_signals, small_gpt
-from byzflow.aggregation.participation import DEFAULT, aggregate_round, resolve_aggregator
+from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
 from byzflow_lightning import RobustReducer
 from byzflow_lightning.reducer.faults import reduction_monitor
 from byzflow_lightning.reducer.faults.rank_statistics import RankStatistics
@@ -60,7 +60,7 @@ def make_periodic_spike_fault(ratio, period):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", [DEFAULT, weekly_case("accidents"), weekly_case(WITH_MOMENTUM)], ids=str)
+@pytest.mark.parametrize("rule", [rare_signals.CHAIN, weekly_case("accidents"), weekly_case(WITH_MOMENTUM)], ids=str)
 @pytest.mark.parametrize("task", weekly_except(TASKS, TASKS[:1]), ids=str)
 def test_no_healthy_rank_is_named(task, rule):
     observer = train_and_collect_suspects(task, rule, 22, 200)
@@ -74,7 +74,7 @@ def test_a_rank_without_rare_samples_has_no_steady_difference():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", [DEFAULT, weekly_case(WITH_MOMENTUM)])
+@pytest.mark.parametrize("rule", [rare_signals.CHAIN, weekly_case(WITH_MOMENTUM)])
 @pytest.mark.parametrize("fault", ["scaled", weekly_case("noise"), weekly_case("NaN"), "now and then"])
 def test_a_faulty_rank_is_named_among_rare_samples(rule, fault):
     observer = train_and_collect_suspects(
@@ -86,7 +86,7 @@ def test_a_faulty_rank_is_named_among_rare_samples(rule, fault):
 @pytest.mark.slow
 def test_the_advised_rule_keeps_the_recall_that_the_default_loses():
     task = rare_signals.Task(0.005, 4, "SGD", 0.05, 32)
-    plain, default, advised = (rare_signals.train(task, r, 0, 300)[0] for r in ("mean", DEFAULT, "auto"))
+    plain, default, advised = (rare_signals.train(task, r, 0, 300)[0] for r in ("mean", rare_signals.CHAIN, "auto"))
     assert default < plain - 0.05
     assert advised == pytest.approx(plain, abs=0.01)
 
@@ -96,7 +96,11 @@ def test_the_advised_rule_keeps_the_recall_that_the_default_loses():
 def test_a_cnn_that_makes_few_mistakes_gives_no_warning():
     torch.manual_seed(1)
     images, labels = map(torch.tensor, load_digits(return_X_y=True))
-    images, aggregator, cuts = images.float().view(-1, 1, 8, 8) / 16, resolve_aggregator(DEFAULT, 1), CutHistory()
+    images, aggregator, cuts = (
+        images.float().view(-1, 1, 8, 8) / 16,
+        resolve_aggregator(rare_signals.CHAIN, 1),
+        CutHistory(),
+    )
     model = nn.Sequential(nn.Conv2d(1, 8, 3), nn.ReLU(), nn.Conv2d(8, 16, 3, 2), nn.ReLU(), nn.Flatten())
     model.append(nn.Linear(64, 10))
     optimizer, long_steps = torch.optim.Adam(model.parameters(), 0.01), 0
@@ -123,7 +127,7 @@ def test_a_rank_that_misses_moderately_rare_samples_has_no_steady_difference():
 
 @pytest.mark.medium
 def test_the_default_warns_of_rare_samples():
-    assert '"auto"' in train_and_collect_suspects(TASKS[0], DEFAULT, 0, 110).warning
+    assert '"auto"' in train_and_collect_suspects(TASKS[0], rare_signals.CHAIN, 0, 110).warning
 
 
 @pytest.mark.sweep(quick=1)
@@ -137,14 +141,16 @@ def test_the_warning_needs_many_cuts_on_changing_ranks(ranks, period, weight, wa
     for rank in islice(cycle(ranks), 30):
         for step in range(period):
             sketches = np.where(np.arange(5)[:, None] == rank, 1 if step else 30, np.ones((5, 2)))
-            warnings.append(cuts.add_step(sketches, StepAudit(DEFAULT, (weight,) * 5)))
+            warnings.append(cuts.add_step(sketches, StepAudit(rare_signals.CHAIN, (weight,) * 5)))
     assert any(warnings) == warns
 
 
 @pytest.mark.parametrize("value", [0.0, 1.0, np.nan, np.inf])
 def test_equal_gradients_give_no_warning(value):
     cuts = CutHistory()
-    assert not any(cuts.add_step(np.full((4, 8), value), StepAudit(DEFAULT, (0.0,) * 4, (3,))) for _ in range(30))
+    assert not any(
+        cuts.add_step(np.full((4, 8), value), StepAudit(rare_signals.CHAIN, (0.0,) * 4, (3,))) for _ in range(30)
+    )
 
 
 def list_spike_findings(n, spikes):

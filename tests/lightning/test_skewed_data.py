@@ -89,8 +89,8 @@ def test_a_faulty_rank_does_not_ruin_the_statistics(batch_norm_reports, fault):
 
 
 @pytest.mark.slow
-def test_options_named_aggregators_and_earlier_runs_keep_the_median(batch_norm_reports):
-    assert batch_norm_reports["select"] == batch_norm_reports["named"] == batch_norm_reports["earlier release"]
+def test_options_and_named_aggregators_keep_the_median(batch_norm_reports):
+    assert batch_norm_reports["select"] == batch_norm_reports["named"]
     assert np.median(batch_norm_reports["select"]["variances"] / average_variances(range(3))) < 0.7
 
 

@@ -57,7 +57,6 @@ def assert_stack_matches_single_calls(operator: Operator, x: Tensor) -> None:
 @pytest.mark.sweep(quick=1)
 @parametrize_operators_by_tier(RULES)
 @pytest.mark.filterwarnings("ignore::byzflow.errors.WeakAttack")
-@pytest.mark.filterwarnings("ignore::byzflow.errors.LoweredF")
 def test_every_rule_gives_each_problem_what_it_gives_it_alone(entry: Entry) -> None:
     operator = make_operator(entry, 2)
     assert_stack_matches_single_calls(operator, draw_problem_stack(operator.min_senders, 1))

@@ -14,7 +14,7 @@ from byzflow.config import config as configuration
 from byzflow.config.config import Config, TrainingSection
 from byzflow.experiments import plan
 from byzflow.parameters import param
-from byzflow.registry import policies, spec
+from byzflow.registry import spec
 from byzflow.registry.plugins import installed
 from byzflow.registry.policies import POLICIES, Policy, RunKind
 
@@ -50,11 +50,5 @@ def patch_training_defaults(patch: pytest.MonkeyPatch, **defaults: Any) -> None:
 
 
 def patch_auto_rule(patch: pytest.MonkeyPatch, kind: RunKind, rule: str) -> None:
-    """Add a release in which "auto" is another rule."""
-    patch.setitem(POLICIES, f"9.{len(POLICIES)}", {(kind,): Policy(rule, metrics="pooled")})
-
-
-def patch_newest_release(patch: pytest.MonkeyPatch, release: str) -> None:
-    """Let new runs with "auto" begin as in an earlier release."""
-    names = list(POLICIES)
-    patch.setattr(policies, "POLICIES", {name: POLICIES[name] for name in names[: names.index(release) + 1]})
+    """Let "auto" be another rule."""
+    patch.setitem(POLICIES, kind, Policy(rule, metrics="pooled"))

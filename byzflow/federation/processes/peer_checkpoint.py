@@ -122,6 +122,6 @@ class PeerCheckpoint:
                 raise FederationError(f"{file} holds another model: use another folder, or do not resume")
             self.rounds = int(saved["rounds"])
             self._node_state = saved["state"]
-            self._aggregator.state = dict(saved["memory"])
+            self._aggregator.state = checkpoint.restore_memory(deployment.run, deployment.operator, saved["memory"])
             if self._writer is not None:
                 self._writer.resume(bool(saved[checkpoint.OUTDATED_MODEL]))

@@ -438,7 +438,7 @@ class Server(NodeProcess):
             if saved.get("schema", self.deployment.contract.schema) != self.deployment.contract.schema:
                 raise FederationError(f"{file} holds another model: use another folder, or do not resume")
             self.model.load_state(saved["server"])
-            self.aggregator.state = dict(saved["memory"])
+            self.aggregator.state = checkpoint.restore_memory(self.common, self.deployment.operator, saved["memory"])
             rounds_done = int(saved["rounds"])
             self._going_back.resume(saved, self._writer)
         self.say(f"resumed from {file}: {rounds_done} rounds are done")

@@ -21,10 +21,9 @@ from byzflow.federation.federation import Federation
 from byzflow.federation.round_report import History, RoundReport
 from byzflow.federation.rounds.adversary import Adversary
 from byzflow.federation.rounds.node_context import call_node, has_method
-from byzflow.federation.runtime.checkpoint import Checkpoint, choose_run_policy
 from byzflow.federation.runtime.supervision import Supervision
 from byzflow.peers.network.messages import NodeId
-from byzflow.registry.auto import describe_choice, replace_auto
+from byzflow.registry.auto import choose_policy, describe_choice, replace_auto
 from byzflow.topology import topology as graphs
 from byzflow.topology.topology import Source
 from byzflow_compat.byzpy.conventions import accept_alias, can_call
@@ -63,10 +62,7 @@ class _Runner:
             raise FederationError(f"two nodes have the id {', '.join(map(str, duplicates))}")
         begin = "copy" if all(has_method(node, "digest") for node in honest.values()) else "check"
         is_star = isinstance(topology, str) and topology == "star"
-        checkpoint = settings.get("checkpoint")
-        if not isinstance(checkpoint, Checkpoint):
-            checkpoint = Checkpoint()
-        policy = choose_run_policy(aggregator, "server" if is_star else "gossip", checkpoint)
+        policy = choose_policy(aggregator, "server" if is_star else "gossip")
         operator = compose_stages(pre_aggregator, replace_auto(aggregator, policy, f), f)
         f = operator.declared if f is None else f
         adversary = replace(settings.pop("adversary", Adversary()), nodes=tuple(byzantine))
@@ -74,7 +70,7 @@ class _Runner:
         self.federation = Federation(honest | byzantine, topology, operator, f, **settings)
         self.federation.state.run.policy = policy
         if policy.rule:
-            getLogger("byzflow").info("%s", describe_choice(operator, policy))
+            getLogger("byzflow").info("%s", describe_choice(operator))
 
     @property
     def history(self) -> History:

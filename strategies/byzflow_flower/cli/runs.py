@@ -20,7 +20,7 @@ from byzflow.aggregation.participation import count_largest_minority
 from byzflow.aggregation.tolerance import Tolerance
 from byzflow.common.system import count_processors
 from byzflow.errors import SpecError
-from byzflow.registry.auto import ADVISED, choose_policy
+from byzflow.registry.auto import names_auto
 from byzflow.registry.plugins import AUTO, GROUP, installed
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.cli.run_graph import RoundCallback, Run, RunListener, start_runs
@@ -50,9 +50,8 @@ def list_default_attacks(attacks: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def list_default_aggregators(aggregators: tuple[str, ...] = AGGREGATORS) -> tuple[str, ...]:
-    """Return the columns. The last cannot validate if a plugin has taken the name "auto", or that of its aggregator."""
-    can_validate = choose_policy(AUTO, "validated").rule == ADVISED["validated"]
-    return aggregators if can_validate else aggregators[:-1]
+    """Return the columns. The last cannot validate if a plugin has taken the name "auto"."""
+    return aggregators if names_auto(AUTO) else aggregators[:-1]
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,6 @@ from rich.box import SIMPLE_HEAD
 from rich.table import Table
 from rich.text import Text
 
-from byzflow.aggregation.participation import DEFAULT
 from byzflow.common.console import Console
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
 from byzflow_flower.cli.verdict import (
@@ -132,8 +131,8 @@ def _compare_worst_results(outcome: Outcome) -> list[str]:
         advice = f"We recommend {plan.recommended}, and no other column has a better worst row."
     else:
         advice = f"We recommend {plan.recommended}, but {best} did better in this trial."
-        if best == DEFAULT:
-            advice += f" With {DEFAULT}, one malicious client can control a large model trained with Adam."
+        if best == "arc | caf":
+            advice += f" With {best}, one malicious client can control a large model trained with Adam."
     return [f"An attacker chooses the worst row: {results}.", advice]
 
 

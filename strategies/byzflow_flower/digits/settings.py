@@ -83,7 +83,7 @@ class Settings:
             return Robust(FedAvg(fraction_evaluate=0.0))
         else:
             aggregator = self.aggregator or None
-            validates = resolve_aggregator(aggregator, self.f).needs_server_loss
+            validates = resolve_aggregator(aggregator or "auto", self.f).needs_server_loss
         loss = make_validation_loss(self.seed) if validates else None
         return Robust(FedAvg(fraction_evaluate=0.0), aggregator, f=self.f, server_loss=loss)
 

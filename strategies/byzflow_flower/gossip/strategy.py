@@ -26,7 +26,9 @@ from byzflow_flower.audit.round_audit import Rejection
 from byzflow_flower.gossip.client import (
     BRIDGES,
     CONFIG,
+    MIN_NEIGHBOURS,
     NEIGHBOURS,
+    NODES,
     OWN,
     PEER,
     START,
@@ -168,6 +170,7 @@ class GossipStrategy:
         self._rounds = ()
         result = Result(arrays=initial_arrays)
         asking: set[int] = set()  # the nodes that need their model from before the training
+        graph_facts = {NODES: len(neighbours), MIN_NEIGHBOURS: min(map(len, neighbours.values()))}
         known = set(grid.get_node_ids())
         for server_round in range(1, num_rounds + 1):
             log(INFO, "[ROUND %s/%s]", server_round, num_rounds)
@@ -183,6 +186,7 @@ class GossipStrategy:
             starts = {node: self.models[node] for node in asking}
             messages = [_build_mix_message(node, neighbours[node], trained, starts.get(node)) for node in trained]
             for node, message in zip(trained, messages, strict=True):
+                message.content.config_records[CONFIG].update(graph_facts)
                 if node in bridges:
                     message.content.config_records[CONFIG][BRIDGES] = sorted(map(str, bridges[node]))
             mixed, unmixed = self._exchange_models(grid, messages, timeout, initial)

@@ -7,8 +7,9 @@ from dataclasses import dataclass
 
 from flwr.serverapp.strategy import FedAvg
 
+from byzflow.aggregation.choice import DEFAULT_FRACTION, count_fifth, lacks_f
 from byzflow.aggregation.participation import MIN_ASKED, count_required_participants, find_min_sample_size
-from byzflow.aggregation.tolerance import DEFAULT_FRACTION, Tolerance, lacks_f
+from byzflow.aggregation.tolerance import Tolerance
 from byzflow.errors import SpecError, TooFewClients
 from byzflow.registry.auto import can_omit_f, is_auto_alone
 from byzflow_flower.robust.privacy import NOISE_NEEDS_F, find_privacy_wrappers
@@ -29,7 +30,7 @@ def check_omitted_f(aggregator: object, strategy: object, has_validation: bool, 
     has_accountant = any(getattr(wrapper, "accountant", None) is not None for wrapper in noisy)
     if is_auto_alone(aggregator) and has_accountant and not has_validation:
         return  # "auto" selects the chain that keeps epsilon
-    if noisy and (aggregator is None or is_named_rule or is_auto_alone(aggregator) or lacks_f(aggregator)):
+    if noisy and (is_named_rule or is_auto_alone(aggregator) or lacks_f(aggregator)):
         raise SpecError(NOISE_NEEDS_F)
 
 
@@ -39,7 +40,6 @@ class RoundSettings(Tolerance):
 
     def __post_init__(self) -> None:
         """Check all settings, so that mistakes are reported before the first round."""
-        super().__post_init__()
         if self.f is None and self.fraction is not None:
             object.__setattr__(self, "f", "auto")
         if self.f == "auto" and self.fraction is None:
@@ -50,6 +50,7 @@ class RoundSettings(Tolerance):
                 raise SpecError(f"f must be an integer >= 0 or 'auto', got {self.f!r}{hint}")
             if self.fraction is not None:
                 raise SpecError(f"set f={self.f!r} or fraction={self.fraction}, not both")
+            super().__post_init__()
             self.build_operator(self.first_f)
             return
         if (
@@ -58,13 +59,14 @@ class RoundSettings(Tolerance):
             or not 0 <= self.fraction < 0.5
         ):
             raise SpecError(f"fraction must be a number >= 0 and < 0.5, got {self.fraction!r}")
+        super().__post_init__()
         for f in (1, 2) if self.fraction else (0,):  # an aggregator that sets its own f fails for one of the two
             self.build_operator(f)
 
     def count_needed(self, sampled: int, connected: int, rounds: int) -> int:
         """Return the smallest round for the aggregator with the f of such a sample."""
         if self.chooses_f:
-            return max(MIN_ASKED, self.count_required(1))
+            return max(MIN_ASKED, self.count_required(count_fifth(max(sampled, 1))))
         f = self.choose_f(max(1, sampled), max(1, connected), rounds)
         return count_required_participants(*self.choose_operator(f))
 

@@ -204,14 +204,11 @@ def measure_rare_flag_variance(reducer):
 
 
 def collect_batch_norm_reports():
-    resumed = RobustReducer("auto", f=1)
-    resumed.load_state_dict({key: value for key, value in resumed.state_dict().items() if key != "auto_release"})
     return {
         "auto": compute_batch_norm_stats(RobustReducer("auto", f=1)),
         "excluded": compute_batch_norm_stats(RobustReducer("auto", f=1, exclude_ranks=[FAULTY_RANK])),
         "select": compute_batch_norm_stats(RobustReducer("auto", f=1, buffers="select")),
         "named": compute_batch_norm_stats(RobustReducer("monitored_mean", f=1)),
-        "earlier release": compute_batch_norm_stats(resumed),
         "flag": measure_rare_flag_variance(RobustReducer("auto", f=1)),
         "resumed": resume_batch_norm_stats(),
         **{fault: compute_batch_norm_stats(RobustReducer("auto", f=1), fault) for fault in INPUT_FAULTS},
