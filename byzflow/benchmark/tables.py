@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 
-from byzflow.aggregation.participation import DEFAULT
 from byzflow.benchmark.results import Results, compute_price, compute_worst_case
 from byzflow.benchmark.tasks import FEDAVG, FIXED_ATTACKS, FOR_CHOICE, LONG_PEACE, ORACLE, PEACE, TASKS, UNUSED, Task
 
@@ -19,9 +18,9 @@ PARTS = {
     "unused": [*UNUSED],
     "near-third": [name for name, task in TASKS.items() if task.f / task.n > 0.28],
 }
-COMPARED = ("mean", DEFAULT, "bounded_mean", "clamped_mean")
+COMPARED = ("mean", "arc | caf", "bounded_mean", "clamped_mean")
 """The rules with a column in the table of federations."""
-HIGHLIGHTS = {DEFAULT: "#d55e00", "clamped_mean": "#0072b2"}
+HIGHLIGHTS = {"arc | caf": "#d55e00", "clamped_mean": "#0072b2"}
 
 
 def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -137,7 +136,7 @@ def draw_picture(results: Results, names: Sequence[str], file: Path) -> None:
         if rule == "mean":  # it would leave no room for the others
             axes.axvline(x.mean(), color="#555555", linestyle=":", label=f"mean: {y.mean():.0f} % under attack")
             continue
-        label = f"{rule} (default)" if rule == DEFAULT else rule
+        label = rule
         style: dict[str, Any] = {"color": HIGHLIGHTS.get(rule, "#555555"), "label": label}
         axes.errorbar(x.mean(), y.mean(), y.std(ddof=1), x.std(ddof=1), next(markers), elinewidth=0.6, ms=8, **style)
     figure.legend(loc="outside lower center", ncols=3)

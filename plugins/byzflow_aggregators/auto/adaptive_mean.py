@@ -1,4 +1,4 @@
-"""The rule of "auto" without f and without validation data. The manual's page "Method" defines it."""
+"""The rule of "auto" at a server without validation data. The manual's page "Method" defines it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torch import Tensor
 
 from byzflow.bounds import Bounds
 from byzflow.gram import Floats
-from byzflow.operators import Exclusion, sender_state, shared_state
+from byzflow.operators import Exclusion, param, sender_state, shared_state
 from byzflow.passes import ArrayPasses, ClippedSum
 from byzflow_aggregators.auto.array_limits import MAX_NORM_RATIO, TINY
 from byzflow_aggregators.auto.exclusion import Mask
@@ -37,8 +37,9 @@ class AdaptiveMean(ScreenedMean):
     2. With unequal examples or missing replies, the result gets the norm of FedAvg's step, up to three times its own,
        while most updates still point along the last result. No client's share changes.
 
-    For at most f attackers, the result is at most 4.5 times the largest honest norm in each array. A server passes
-    `model_norm` for step 1, and `statistics_norms`, the maximum norm of each client's BatchNorm statistics.
+    For at most f attackers, the result is at most 4.5 times the largest honest norm in each array. With
+    `stretch=false`, which omits step 2, it is at most 1.5 times that norm. A server passes `model_norm` for step 1,
+    and `statistics_norms`, the maximum norm of each client's BatchNorm statistics.
     """
 
     name: ClassVar[str] = "adaptive_mean"
@@ -58,8 +59,11 @@ class AdaptiveMean(ScreenedMean):
     latest_stretch = shared_state()
     stretch_limit = shared_state(1.0)
     max_stretch = shared_state()
+    stretch: bool = param("whether to lengthen a step that unequal or absent sites have shortened", True, kw_only=True)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
+        if not self.stretch:
+            return super().bounds(n, f, d)
         limit = f"{MAX_UNVALIDATED_STRETCH * MAX_NORM_RATIO:g} times the largest honest one"
         return Bounds(breakdown=0.5, note=f"no kappa; unweighted, each array's norm is at most {limit}")
 
@@ -109,6 +113,8 @@ class AdaptiveMean(ScreenedMean):
 
         _update_stretch_limit(screening.drift_sample[is_reply], weights @ screening.drift_sample, state)
         track_drift(screening, weights, state)
+        if not self.stretch:
+            return screening.make_sum(weights)
         stretch = min(state.stretch_limit, _compute_justified_stretch(examples, is_reply))
         if stretch > 1:
             counts = factors * shares.fadings * examples

@@ -15,9 +15,9 @@ from flwr.app import ArrayRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
+from byzflow.aggregation.choice import DEFAULT_NUM_ROUNDS
 from byzflow.aggregation.loss_calls import LossCalls
 from byzflow.aggregation.server_loss import measure_loss
-from byzflow.aggregation.tolerance import DEFAULT_NUM_ROUNDS
 from byzflow.errors import FederationError
 from byzflow_flower.audit.round_audit import CLIENT_ERROR
 from byzflow_flower.robust.checkpoint import ResumableRun

@@ -52,8 +52,8 @@ def check_on_model(aggregator: Operator, n: int, parameters: Mapping[str, Tensor
         raise SpecError(f"{aggregator} does not run on this module: {error}") from None
 
 
-def resolve_worker_aggregator(aggregator: str | Operator | None, n: int, f: int) -> Operator:
+def resolve_worker_aggregator(aggregator: str | Operator, n: int, f: int) -> Operator:
     """Return the aggregator, checked for n workers. For comparison it may withstand fewer than f, as the mean does."""
-    operator = resolve_aggregator(f=f) if aggregator is None else resolve_aggregator(parse_aggregator(aggregator, f))
+    operator = resolve_aggregator(parse_aggregator(aggregator, f))
     operator.check(n)
     return operator
