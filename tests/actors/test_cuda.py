@@ -129,15 +129,42 @@ def test_the_around_hook_also_wraps_methods_of_objects() -> None:
     assert wrapped_functions[-1] is echo
 
 
-def test_torch_gets_the_whole_share_as_a_float(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        worker = resolve("cuda:0", share=1)
-        await worker.start("w")
-        await worker.close()
-
-    shares: list[Any] = []
+@pytest.fixture
+def limits(monkeypatch):
+    """The memory limits of a stand-in for a GPU, oldest first. The program has set the first."""
+    limits = [0.5]
+    monkeypatch.setattr("byzflow.actors.cuda._limits", {})
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch.cuda, "Stream", lambda device: None)
-    monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", lambda share, device: shares.append(share))
+    monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", lambda share, device: limits.append(share))
+    monkeypatch.setattr(torch.cuda, "get_per_process_memory_fraction", lambda device: limits[-1], raising=False)
+    return limits
+
+
+def test_the_lowest_share_holds_until_its_worker_closes(limits):
+    async def main():
+        workers = [resolve("cuda:0", share=share) for share in (1, 0.75, 0.25, 0.375)]
+        for worker, expected in zip(workers, (0.5, 0.5, 0.25, 0.25), strict=True):
+            await worker.start("w")
+            assert limits[-1] == expected
+        for worker, expected in zip(workers, (0.25, 0.25, 0.375, 0.5), strict=True):
+            await worker.close()
+            assert limits[-1] == expected
+
     asyncio.run(main())
-    assert [(type(share), share) for share in shares] == [(float, 1.0)]  # it raises TypeError for an int
+
+
+def test_a_limit_that_the_program_sets_beside_a_worker_stays(limits):
+    async def main():
+        async with ActorPool(ActorPoolConfig("cuda:0", options={"share": 0.25})):
+            limits.append(0.875)
+
+    asyncio.run(main())
+    assert limits[-1] == 0.875
+
+
+def test_a_share_is_refused_if_torch_cannot_read_the_limit(limits, monkeypatch):
+    monkeypatch.delattr(torch.cuda, "get_per_process_memory_fraction")
+    with pytest.raises(ActorError, match=r"share needs torch >= 2\.6"):
+        asyncio.run(resolve("cuda:0", share=0.25).start("w"))
+    assert limits == [0.5]
