@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
+from itertools import compress
 from operator import attrgetter
 from typing import Any
 
@@ -212,7 +213,10 @@ def flatten_tensors(tensors: list[Tensor]) -> Tensor:
 
 def copy_tensors(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
     """Copy each source to its target. On CUDA one kernel copies many, also to another dtype."""
-    torch._foreach_copy_(list(targets), list(sources))
+    dtypes = list(map(attrgetter("dtype"), targets))
+    for dtype in dict.fromkeys(dtypes):  # on CUDA, torch up to 2.10 writes all targets in the first one's dtype
+        is_chosen = [other is dtype for other in dtypes]
+        torch._foreach_copy_(list(compress(targets, is_chosen)), list(compress(sources, is_chosen)))
 
 
 def backpropagate_log_softmax(output_grad: Tensor, output: Tensor, dim: int) -> Tensor:

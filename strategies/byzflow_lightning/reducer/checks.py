@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterable
 from typing import Any
 
@@ -13,8 +14,10 @@ from torch.nn.parallel import DistributedDataParallel
 from byzflow import Aggregation, Operator
 from byzflow.aggregation.rank_checks import WHOLE_GRADIENTS, check_fsdp_aggregator
 from byzflow.common import torch_internals
+from byzflow.engine import cuda
 from byzflow.errors import ByzflowError, NeedsWholeRows, NotEnoughSenders, SpecError
 from byzflow_lightning.reducer.exchange.collectives import Aggregate, Trust, aggregate_gathered, aggregate_sharded
+from byzflow_lightning.reducer.gathers import all_gather_rows
 
 
 def check_choice(name: str, value: Any, *choices: str) -> None:
@@ -100,6 +103,18 @@ def check_optimizers(optimizers: Iterable[torch.optim.Optimizer]) -> None:
             raise SpecError(f"{class_names[0]} communicates itself: use the plain optimizer")
 
 
+def agree_on_kernels(group: dist.ProcessGroup, device: torch.device) -> None:
+    """Let torch do the work on all ranks, unless all have the same kernels. Every rank must call this.
+
+    Triton and torch round differently, which would part the replicas of ranks that each aggregate everything.
+    """
+    if device.type not in cuda.DEVICE_TYPES:
+        return
+    own = torch.tensor([zlib.crc32(cuda.name_kernels(device).encode())], device=device)
+    if not bool((all_gather_rows(own, group) == own).all()):
+        cuda.status.failure = cuda.status.failure or "the ranks have different kernels"
+
+
 def run_trial(
     aggregator: Operator,
     aggregate: Aggregate,
@@ -123,8 +138,11 @@ def run_trial(
     reduce_rows = aggregate_sharded if trust == "shard" else aggregate_gathered
     sizes = [len(row)] if by_layer else len(row)
     try:
-        return reduce_rows(aggregate, row, row.clone(), sizes, group)
+        result = reduce_rows(aggregate, row, row.clone(), sizes, group)
     except NeedsWholeRows:
         raise SpecError(WHOLE_GRADIENTS.format(aggregator)) from None
     except ByzflowError as error:
         raise SpecError(f"{aggregator} cannot reduce gradients: {error}") from None
+    if trust == "gather":
+        agree_on_kernels(group, device)  # the trial has shown whether they compile
+    return result
