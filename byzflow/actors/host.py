@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import ContextVar, copy_context
 from functools import cached_property, partial
@@ -47,7 +47,7 @@ class Host:
         self._object_ids = count(1)
         self._mailbox = Mailbox(mailbox_limit, MAX_QUEUED_BYTES, each=True)  # one type of message for each channel
         self._thread_lock = asyncio.Lock()
-        self._executor = ThreadPoolExecutor(1, thread_name_prefix=f"byzflow-{name}")
+        self._executor: Executor = ThreadPoolExecutor(1, thread_name_prefix=f"byzflow-{name}")
         self._was_interrupted = False
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -170,7 +170,7 @@ class Host:
         self._executor.shutdown(wait=False, cancel_futures=True)
 
 
-def attach_executor(host: Host, executor: ThreadPoolExecutor) -> None:
+def attach_executor(host: Host, executor: Executor) -> None:
     """Let an executor with one thread run the worker's plain functions, and make `here` work in this context."""
     host._executor = executor
     host._enter()

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iter
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from inspect import iscoroutinefunction
+from logging import getLogger
 from typing import Any, Self
 
 from byzflow.actors.backend import Backend
@@ -68,7 +69,7 @@ class Worker:
     backend: Backend | None = None
     restarts: int = 0
     died: bool = False  # set by a timeout, and by users of `together`
-    restarts_at_answer: int = 0  # when it last answered a call
+    forgiven_restarts: int = 0  # those before its last answer, and those after it had ended while idle
     start_error: str = ""  # why the last start failed; a later call tries again
 
     def matches_affinity(self, subtask: SubTask) -> bool:
@@ -80,7 +81,10 @@ class Worker:
         return not subtask.require or self.matches_affinity(subtask)
 
     def offers(self, affinity: str | None) -> bool:
-        return affinity in (None, self.name) or affinity in self.capabilities
+        return affinity in self.list_affinities()
+
+    def list_affinities(self) -> tuple[str | None, ...]:
+        return None, self.name, *self.capabilities
 
     async def start(self, route: Route) -> None:
         """Start the backend. Raises ActorError."""
@@ -148,9 +152,7 @@ class _WorkerQueue:
     def close(self) -> None:
         """Give out no more workers. Waiting calls raise WorkerDied."""
         self.closed = True
-        for future in self._waiting.calls:
-            if not future.done():
-                future.set_exception(WorkerDied("the pool was shut down"))
+        self._waiting.dismiss(lambda _: True)
 
     async def acquire(self, subtask: SubTask) -> Worker:
         """Wait for a worker that may run this subtask, and return it. Raises WorkerDied if there will be none."""
@@ -161,14 +163,16 @@ class _WorkerQueue:
             self._idle.remove(worker)
             return worker
         if self._has_worker_for(affinity):
-            may_pass = not iscoroutinefunction(subtask.fn)  # a coroutine is made to wait
-            granted: Worker | None = await self._waiting.wait(affinity, self.release, may_pass)
+            may_overtake = not iscoroutinefunction(subtask.fn)  # a coroutine is made to wait
+            granted: Worker | None = await self._waiting.wait(affinity, self.release, may_overtake)
             if granted is not None and not self.closed:
                 return granted
             self.release(granted)
-        reason = "each was replaced too often, or the pool was shut down"
+        if self.closed:
+            raise WorkerDied(f"no worker is left for {subtask.label}: the pool was shut down")
+        reason = "each was replaced too often"
         for worker in self._workers:
-            if worker.start_error and worker.offers(affinity) and not self.closed:
+            if worker.start_error and worker.offers(affinity):
                 reason = f"{worker.name!r} does not start ({worker.start_error}); a later call tries again"
         raise WorkerDied(f"no worker is left for {subtask.label}: {reason}")
 
@@ -176,24 +180,17 @@ class _WorkerQueue:
         """Give the worker to the next call that may use it, or mark it as idle. Calls without a worker get None."""
         if worker is None:
             return
-        self._waiting.passed.discard(worker)
-        if worker.backend is not None and self._waiting.grant(worker, worker.offers, self._can_spare):
+        if worker.backend is not None and self._waiting.grant(worker, worker.list_affinities()):
             return
         self._idle.append(worker)
         if worker.backend is None:
-            for future, (*_, affinity) in self._waiting.calls.items():
-                if not future.done() and not self._has_worker_for(affinity):
-                    future.set_result(None)
+            self._waiting.dismiss(lambda affinity: not self._has_worker_for(affinity))
 
     def take_unreachable(self) -> list[Worker]:
         """Reserve the workers whose last start has failed."""
         unreachable = [worker for worker in self._idle if worker.start_error]
         self._idle = [worker for worker in self._idle if not worker.start_error]
         return unreachable
-
-    def _can_spare(self, affinity: str | None) -> bool:
-        fitting = {worker for worker in self._workers if worker.backend is not None and worker.offers(affinity)}
-        return len(fitting & self._waiting.passed) < len(fitting) // 2
 
     def _has_worker_for(self, affinity: str | None) -> bool:
         """Return whether a worker with this affinity exists, or is being replaced."""
@@ -253,9 +250,9 @@ class ActorPool:
         async with ActorPool([ActorPoolConfig("thread:", count=4)]) as pool:
             results = await pool.run_many([SubTask(work, (k,)) for k in range(100)])
 
-    A pool belongs to one event loop. By default, a worker is replaced up to three times in a row, and each answer
-    resets that count. With `max_restarts`, it is replaced at most so often in all. If no replacement starts, as during
-    a server's outage, later calls try again, with growing pauses.
+    A pool belongs to one event loop. By default, a worker is retired when four of its calls in a row have ended with
+    its death or a timeout. With `max_restarts`, it is replaced at most so often in all. If no replacement starts, as
+    during a server's outage, later calls try again, with growing pauses.
     """
 
     def __init__(
@@ -330,6 +327,7 @@ class ActorPool:
             affinities = sorted({*self.workers, *(c for worker in self.workers.values() for c in worker.capabilities)})
             raise ActorError(f"no worker for {subtask.affinity!r}; the pool has: {', '.join(affinities)}")
         attempt = 0
+        reconnected: set[Worker] = set()
         while True:
             self._redial_unreachable()
             worker = await self._queue.acquire(subtask)
@@ -337,6 +335,10 @@ class ActorPool:
             try:
                 result = await worker.call(subtask)
             except WorkerDied as error:
+                # A replacement that is gone again at once does count, or this loop might never end.
+                if isinstance(error, WorkerGone) and worker not in reconnected:
+                    reconnected.add(worker)
+                    worker.forgiven_restarts += 1
                 await await_shielded(self._replace(worker))
                 if isinstance(error, WorkerGone) and not self._queue.closed:
                     continue
@@ -435,7 +437,7 @@ class ActorPool:
             self._replace(worker)
             return
         if has_answered:
-            worker.restarts_at_answer = worker.restarts
+            worker.forgiven_restarts = worker.restarts
         self._queue.release(worker)
 
     async def _release_when_idle(self, worker: Worker, call: asyncio.Future[Any], deadline: float | None) -> None:
@@ -454,7 +456,13 @@ class ActorPool:
         dead_backend, worker.backend, worker.died = worker.backend, None, False
         attempts = self.max_restarts - worker.restarts
         if self.max_restarts is RESTARTS_IN_A_ROW:
-            attempts += worker.restarts_at_answer
+            attempts += worker.forgiven_restarts
+        if attempts <= 0 and not self._queue.closed:
+            getLogger("byzflow").warning(
+                "worker %r is retired after %d restarts: the pool goes on without it (max_restarts)",
+                worker.name,
+                worker.restarts,
+            )
         try:
             if dead_backend is not None:
                 await dead_backend.close()

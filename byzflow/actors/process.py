@@ -14,7 +14,7 @@ from typing import Any, Self
 from byzflow.actors.calls import await_shielded
 from byzflow.actors.child_main import NOT_STARTED
 from byzflow.actors.child_process import EXIT_TIMEOUT_S, ChildProcess, make_thread_variables, reap_child, start_child
-from byzflow.actors.direct_calls import DirectCalls
+from byzflow.actors.direct_calls import WorkerThread
 from byzflow.actors.host import was_interrupted
 from byzflow.actors.remote import LinkBackend, LinkWorker, serve_link
 from byzflow.errors import ActorError, LinkClosed, WorkerDied
@@ -123,7 +123,7 @@ def run_worker(control: socket.socket, name: str) -> None:
         control.send(b"+")  # tells the owner that everything is loaded
         fds = socket.recv_fds(control, 1, 1)[1] if control.type == socket.SOCK_SEQPACKET else []
         link = await open_process_link(control, "the owner of this worker")
-        direct = DirectCalls(fds[0], link, worker) if isinstance(link, ProcessLink) and fds else None
+        direct = WorkerThread(fds[0], link, worker) if isinstance(link, ProcessLink) and fds else None
         await serve_link(link, worker)
         return was_interrupted(worker.host) or (direct is not None and direct.is_computing)
 

@@ -1,109 +1,148 @@
-"""The order in which waiting calls get a worker or a thread: by arrival, but a graph finishes what it has begun.
+"""The order in which waiting calls get a worker or a thread.
 
-Any step may wait for one that it has passed. So steps that pass hold at most half of the workers or threads.
+Calls go by arrival. Only a graph that holds too much memory lets its own steps overtake each other.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict, defaultdict
-from collections.abc import Callable
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Callable, Collection
 from contextvars import ContextVar
 from heapq import heappop, heappush
 from itertools import count
-from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
-Rank = tuple[int, ...]  # the lowest goes first; it begins with the number of the graph's run
-Heaps = dict[str | None, list[tuple[Rank, int, asyncio.Future[Any]]]]  # by affinity
-STEP_RANKS: ContextVar[tuple[Rank, Rank]] = ContextVar("byzflow_step_ranks", default=((), ()))
-"""The place in its graph and the priority of the step that makes a call. Both are empty outside of graphs."""
-MAX_UNSORTED_CALLS = 16  # in so short a queue, passing saves little memory
-_arrivals = count()
-_thread_queues: WeakKeyDictionary[Any, WaitingCalls] = WeakKeyDictionary()  # by loop
-_busy_loops: WeakSet[Any] = WeakSet()  # while a call goes to a thread
+Affinity = str | None  # what a call requires of its worker; None fits all
+Priority = tuple[int, int]  # the lowest goes first
+
+
+class GraphRun:
+    """What the queues know about one run of a graph."""
+
+    def __init__(self) -> None:
+        self.is_short_of_memory = False
+        self.heaps: dict[tuple[WaitingCalls, Affinity], list[_Call]] = defaultdict(list)
+        """The run's calls in each queue, by priority. One that waits no longer stays until it reaches the top."""
+        self.waiting_steps: Counter[str] = Counter()
+        """The number of calls that each step has in the queues."""
+
+
+class Step(NamedTuple):
+    run: GraphRun
+    name: str
+    priority: Priority
+
+
+CURRENT_STEP: ContextVar[Step] = ContextVar("byzflow_step")
+"""The step of a graph that makes a call."""
+_NO_STEP = Step(GraphRun(), "", (0, 0))
+
+
+class _Call(NamedTuple):
+    priority: Priority
+    arrival: int
+    step: Step
+    future: asyncio.Future[Any]
 
 
 class WaitingCalls:
-    """The futures of waiting calls, each with the affinity that it requires, or None. Belongs to one event loop."""
+    """Calls that wait for a worker or a thread. Belongs to one event loop."""
 
     def __init__(self) -> None:
-        self.calls: OrderedDict[asyncio.Future[Any], tuple[Rank, Rank, str | None]] = OrderedDict()  # by arrival
-        self.passed: set[Any] = set()  # the values that steps hold out of turn; the owner removes them
-        self._by_place: Heaps = defaultdict(list)
-        self._by_priority: Heaps = defaultdict(list)
-        self._is_reordered = False
+        self._arrivals = count()
+        self._queues: dict[Affinity, OrderedDict[int, _Call]] = defaultdict(OrderedDict)  # by arrival
 
-    async def wait(self, affinity: str | None, release: Callable[[Any], object], may_pass: bool = True) -> Any:
-        """Return what `grant` gives to this call. If the caller is cancelled just then, `release` gets it."""
+    def __len__(self) -> int:
+        return sum(map(len, self._queues.values()))
+
+    async def wait(self, affinity: Affinity, give_back: Callable[[Any], object], may_overtake: bool = True) -> Any:
+        """Return what `grant` gives to this call. If the caller is cancelled just then, `give_back` gets it."""
+        step = CURRENT_STEP.get(_NO_STEP)
         future = asyncio.get_running_loop().create_future()
-        place, priority = STEP_RANKS.get()
-        self.calls[future] = place, priority, affinity
-        by_place = self._by_place[affinity]  # the keys are the affinities of all calls
-        if place:
-            heappush(by_place, (place, next(_arrivals), future))
-        if priority and may_pass:
-            heappush(self._by_priority[affinity], (priority, next(_arrivals), future))
+        call = _Call(step.priority, next(self._arrivals), step, future)
+        self._queues[affinity][call.arrival] = call
+        if may_overtake and step is not _NO_STEP:
+            heappush(step.run.heaps[self, affinity], call)
+        step.run.waiting_steps[step.name] += 1
         try:
             return await future
         except asyncio.CancelledError:
-            if future.done() and not future.cancelled() and future.exception() is None:
-                release(future.result())
+            if not future.cancelled():
+                give_back(future.result())
             raise
         finally:
-            self.calls.pop(future, None)
-            if not self.calls:
-                self._by_place.clear()
-                self._by_priority.clear()
-                self._is_reordered = False
+            step.run.waiting_steps[step.name] -= 1
+            self._queues[affinity].pop(call.arrival, None)
 
-    def grant(self, value: Any, fits: Callable[[str | None], bool], can_spare: Callable[[str | None], bool]) -> bool:
-        """Give a value to the next call that fits, or return False. A step passes if each affinity can spare it."""
-        chosen = next((call for call, (*_, affinity) in self.calls.items() if not call.done() and fits(affinity)), None)
-        if chosen is None:
+    def grant(self, value: Any, affinities: Collection[Affinity] = (None,)) -> bool:
+        """Give a value to the next call with one of these affinities. Return False if none waits."""
+        heads = [call for call in map(self._find_oldest, affinities) if call is not None]
+        if not heads:
             return False
-        place, first = _find_first(self._by_place, fits)
-        if self._is_reordered and first and place[:1] == self.calls[chosen][0][:1]:
-            chosen = first  # the successors of steps that passed have arrived before their turn
-        priority, urgent = _find_first(self._by_priority, fits)
-        may_pass = urgent and priority < self.calls[chosen][1] and len(self.calls) > MAX_UNSORTED_CALLS
-        if may_pass and all(map(can_spare, filter(fits, self._by_place))):
-            chosen, self._is_reordered = urgent, True
-            self.passed.add(value)
-        del self.calls[chosen]
-        chosen.set_result(value)
+        chosen = min(heads, key=lambda call: call.arrival)
+        run = chosen.step.run
+        if run.is_short_of_memory:
+            for affinity in affinities:
+                heap = run.heaps[self, affinity]
+                while heap and heap[0].future.done():
+                    heappop(heap)
+                if heap and heap[0] < chosen:
+                    chosen = heap[0]
+        chosen.future.set_result(value)
         return True
 
+    def dismiss(self, is_hopeless: Callable[[Affinity], bool]) -> None:
+        """Give None to all calls whose affinity is hopeless."""
+        for affinity in filter(is_hopeless, self._queues):
+            while call := self._find_oldest(affinity):
+                call.future.set_result(None)
 
-def _find_first(heaps: Heaps, fits: Callable[[str | None], bool]) -> tuple[Rank, Any]:
-    for heap in heaps.values():
-        while heap and heap[0][2].done():
-            heappop(heap)
-    heads = (heap[0] for affinity, heap in heaps.items() if heap and fits(affinity))
-    rank, _, future = min(heads, default=((), 0, None))
-    return rank, future
+    def _find_oldest(self, affinity: Affinity) -> _Call | None:
+        queue = self._queues.get(affinity)
+        while queue:
+            call = next(iter(queue.values()))
+            if not call.future.done():
+                return call
+            del queue[call.arrival]
+        return None
+
+
+class _ThreadQueue:
+    """Hands calls to the loop's executor. That serves by arrival, so it gets the next only when the last has begun."""
+
+    def __init__(self) -> None:
+        self._waiting = WaitingCalls()
+        self._ticket: object | None = None  # of the call that goes to the executor now
+
+    async def start(self, call: Callable[[], Any]) -> asyncio.Future[Any]:
+        loop = asyncio.get_running_loop()
+        if self._ticket is None:
+            ticket = self._ticket = object()
+        else:
+            ticket = await self._waiting.wait(None, self._admit_next)
+
+        def run() -> Any:
+            loop.call_soon_threadsafe(self._admit_next, ticket)
+            return call()
+
+        thread_call = asyncio.ensure_future(asyncio.to_thread(run))
+        thread_call.add_done_callback(lambda _: self._admit_next(ticket))  # it may end before it has begun
+        return thread_call
+
+    def _admit_next(self, used_ticket: object) -> None:
+        if used_ticket is self._ticket:
+            ticket = object()
+            self._ticket = ticket if self._waiting.grant(ticket) else None
+
+
+_thread_queues: WeakKeyDictionary[asyncio.AbstractEventLoop, _ThreadQueue] = WeakKeyDictionary()
 
 
 async def start_in_thread(call: Callable[[], Any]) -> asyncio.Future[Any]:
-    """Start a call in a thread. The executor gets one at a time, because it serves them by arrival."""
+    """Wait for a call's turn, start it in a thread, and return its future."""
     loop = asyncio.get_running_loop()
-    queue = _thread_queues.setdefault(loop, WaitingCalls())
-    turn = loop.create_future()  # ends when the call has begun, or has failed to
-
-    def admit_next(unused_ticket: object) -> None:
-        queue.passed.discard(unused_ticket)
-        threads = getattr(getattr(loop, "_default_executor", None), "_max_workers", 1)  # asyncio has no public way
-        if not queue.grant(object(), lambda _: True, lambda _: len(queue.passed) < threads // 2):
-            _busy_loops.remove(loop)
-
-    def run() -> Any:
-        loop.call_soon_threadsafe(turn.cancel)
-        return call()
-
-    ticket = await queue.wait(None, admit_next) if loop in _busy_loops else None
-    _busy_loops.add(loop)
-    turn.add_done_callback(admit_next)
-    thread_call = asyncio.ensure_future(asyncio.to_thread(run))
-    thread_call.add_done_callback(lambda _: turn.cancel())
-    thread_call.add_done_callback(lambda _: queue.passed.discard(ticket))
-    return thread_call
+    if loop not in _thread_queues:
+        _thread_queues[loop] = _ThreadQueue()
+    return await _thread_queues[loop].start(call)

@@ -28,7 +28,7 @@ def apply(fn, *args):
 
 
 def is_direct():
-    return any(frame.name == "_answer_until_job" for frame in traceback.extract_stack())
+    return any(frame.name == "_answer_direct_call" for frame in traceback.extract_stack())
 
 
 def run_on_worker(check):

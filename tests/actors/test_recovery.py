@@ -17,7 +17,7 @@ from byzflow.actors.conformance import doze, echo
 from byzflow.actors.round_pool import RoundPool
 from byzflow.actors.tcp import ActorServer
 from byzflow.actors.thread import ThreadBackend
-from byzflow.errors import ActorError, WorkerDied
+from byzflow.errors import ActorError, WorkerDied, WorkerGone
 from tests.actors.validated_rounds import REMOTE_LOSS, compute_remote_loss, make_net, train_site
 from tests.transport.hub_links import wait_until
 from tests.virtual_time import run_in_virtual_time
@@ -38,7 +38,7 @@ async def time_out(pool):
         await pool.run_subtask(SubTask(hang, timeout=1))
 
 
-def test_by_default_only_failures_in_a_row_retire_a_worker():
+def test_by_default_only_failures_in_a_row_retire_a_worker(caplog):
     async def main():
         async with ActorPool(ActorPoolConfig("thread:")) as pool:
             assert pool.max_restarts == 3
@@ -46,12 +46,63 @@ def test_by_default_only_failures_in_a_row_retire_a_worker():
                 for _ in range(3):
                     await time_out(pool)
                 assert await pool.run_subtask(SubTask(succeed)) == 1
+            assert not caplog.messages
             for _ in range(4):
                 await time_out(pool)
             with pytest.raises(WorkerDied, match="replaced too often"):
                 await pool.run_subtask(SubTask(succeed))
 
     run_in_virtual_time(main())
+    assert ["'thread-0' is retired" in message for message in caplog.messages] == [True]
+
+
+def test_workers_that_end_while_idle_are_never_retired():
+    async def main():
+        async with ActorPool(ActorPoolConfig("thread:", 8)) as pool:
+            for _ in range(10):
+                for worker in pool.workers.values():
+                    await worker.backend.close()  # as the restart of their server does
+                assert await pool.run_subtask(SubTask(succeed)) == 1
+            assert (
+                await pool.run_many(SubTask(succeed, affinity=name, require=True) for name in pool.workers) == [1] * 8
+            )
+
+    run_in_virtual_time(main())
+
+
+def test_a_worker_that_is_always_gone_is_retired():
+    class GoneBackend(ThreadBackend):
+        async def call(self, *args):
+            raise WorkerGone("it has ended")
+
+    async def main():
+        async with ActorPool(ActorPoolConfig(GoneBackend)) as pool:
+            with pytest.raises(WorkerDied, match="replaced too often"):
+                await pool.run_subtask(SubTask(succeed))
+
+    run_in_virtual_time(main())
+
+
+def test_a_free_worker_does_not_look_at_the_calls_for_another():
+    class CountingName(str):
+        uses = 0
+
+        def __eq__(self, other):
+            CountingName.uses += 1
+            return str.__eq__(self, other)
+
+        __hash__ = str.__hash__
+
+    async def main():
+        async with ActorPool(ActorPoolConfig("thread:", 2)) as pool:
+            async with pool.together(["thread-0"], "a test"):
+                blocked = SubTask(succeed, affinity=CountingName("thread-0"), require=True)
+                waiting = asyncio.gather(*(pool.run_subtask(blocked) for _ in range(100)))
+                await pool.run_many([SubTask(succeed)] * 100)
+            await waiting
+
+    run_in_virtual_time(main())
+    assert CountingName.uses < 2000
 
 
 def test_a_given_max_restarts_counts_all_replacements():

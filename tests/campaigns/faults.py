@@ -223,7 +223,7 @@ async def prepare_run_cancellation() -> AsyncIterator[FaultTrial]:
                 assert isinstance(outcome, asyncio.CancelledError), outcome
                 assert not (left := asyncio.all_tasks() - before - {run}), left
                 assert len(pool._queue._idle) == pool.size
-                assert not pool._queue._waiting.calls
+                assert not pool._queue._waiting
                 await check_echo_calls(pool, 9)
                 assert workers == {name: worker.backend for name, worker in pool.workers.items()}
 
