@@ -81,7 +81,6 @@ MODULES_BY_VERSION: dict[str | None, dict[str, str]] = {
         "byzflow_lightning.reducer.deferred": "byzflow_lightning.reducer.exchange.deferred",
         "byzflow_lightning.reducer.flat_parts": "byzflow_lightning.reducer.buffers.flat_parts",
         "byzflow_lightning.reducer.gradient_buffer": "byzflow_lightning.reducer.exchange.gradient_buffer",
-        "byzflow_lightning.reducer.gradient_changes": "byzflow_lightning.reducer.exchange.gradient_changes",
         "byzflow_lightning.reducer.host.buffer_copies": "byzflow_lightning.reducer.buffers.buffer_copies",
         "byzflow_lightning.reducer.host.flat_buffers": "byzflow_lightning.reducer.buffers.flat_buffers",
         "byzflow_lightning.reducer.loss_scale": "byzflow_lightning.reducer.exchange.loss_scale",

@@ -278,6 +278,7 @@ def synchronize_large_buffer():
         module.codes.data += change
         with count_work() as work:
             agreement.agree_on_values()
+            agreement.write_agreed_values()
         reports[name] = {"values": gather_from_ranks(float(module.codes.mean())), "waits": work.waits.total()}
     return reports
 

@@ -20,11 +20,11 @@ CHANGE_STEP = 40
 
 
 class Counter(pl.LightningModule):
-    """Adds its rank to a buffer in each step, and changes that before the optimizer's step."""
+    """Adds its rank to a buffer in each step, and pools that before the optimizer's step."""
 
-    def __init__(self, change="", names=()):
+    def __init__(self, names=()):
         super().__init__()
-        self.change, self.sums = change, []
+        self.sums = []
         self.net = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
         self.register_buffer("counts", torch.zeros(2))
         for name in names:
@@ -35,13 +35,8 @@ class Counter(pl.LightningModule):
         return self.net(batch + 1000 * (self.global_rank == 0)).square().mean()
 
     def on_before_optimizer_step(self, optimizer):
-        if self.change in ("sum", "mean"):
-            dist.all_reduce(self.counts)
-            self.sums.append(float(self.counts[0]))
-        if self.change == "mean":
-            self.counts /= 4
-        if self.change == "statistics":
-            self.net[1].running_mean *= 0.5
+        dist.all_reduce(self.counts)
+        self.sums.append(float(self.counts[0]))
 
     def train_dataloader(self):
         return DataLoader(torch.randn(4 * 4 * 3, 2), 4)
@@ -50,13 +45,11 @@ class Counter(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), 0.0)
 
 
-def change_buffer(change, aggregator, ddp):
-    """Return the warnings, the sums, and each rank's running mean."""
-    module = Counter(change)
-    with capture_log_lines() as lines:
-        fit_on_ranks(module, ddp, {}, RobustDDP(aggregator))
-    warnings = [line for rank in gather_from_ranks(lines) for line in rank if "after the backward pass" in line]
-    return warnings, module.sums, gather_from_ranks(module.net[1].running_mean.tolist())
+def pool_buffer(ddp):
+    """Return the sums, and each rank's running mean."""
+    module = Counter()
+    fit_on_ranks(module, ddp, {}, RobustDDP())
+    return module.sums, gather_from_ranks(module.net[1].running_mean.tolist())
 
 
 def reorder_buffers(other_ranks):

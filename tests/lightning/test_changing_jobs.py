@@ -15,23 +15,10 @@ from tests.lightning.shared_ranks import call_on_ranks
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("change", "aggregator"), [("sum", "auto"), ("mean", "auto"), ("sum", "mean")])
-def test_pooling_a_replaced_buffer_warns_once(change, aggregator):
-    (warning,), _, _ = call_on_ranks(4, changing_jobs.change_buffer, change, aggregator, {})
-    assert "buffer counts " in warning
-    assert "broadcast_buffers=False" in warning
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("change", ["", "statistics"])
-def test_other_changes_of_buffers_do_not_warn(change):
-    assert call_on_ranks(4, changing_jobs.change_buffer, change, "auto", {})[0] == []
-
-
-@pytest.mark.slow
-def test_the_advice_gives_the_sums_and_protects_batch_norm():
-    warnings, sums, means = call_on_ranks(4, changing_jobs.change_buffer, "sum", "auto", {"broadcast_buffers": False})
-    assert (warnings, sums) == ([], [6, 10, 14])
+@pytest.mark.parametrize("ddp", [{}, {"broadcast_buffers": False}])
+def test_a_hook_pools_a_buffer_while_batch_norm_is_protected(ddp):
+    sums, means = call_on_ranks(4, changing_jobs.pool_buffer, ddp)
+    assert sums == [6, 10, 14]
     assert means == [means[0]] * 4
     assert max(map(abs, means[0])) < 1  # the inputs of rank 0 are near 1,000
 

@@ -10,7 +10,6 @@ from tests.lightning.twins.evaluation import METRIC_SOURCES
 from tests.lightning.twins.harness import list_differences, list_programs
 from tests.lightning.twins.loops import LOOPS, compare_loop
 from tests.lightning.twins.programs import TYPICAL_PROGRAMS
-from tests.lightning.twins.upgrades import NO_CHANGES
 from tests.tiers import weekly_case, weekly_except
 
 pytestmark = pytest.mark.slow
@@ -152,13 +151,18 @@ def assert_results_of_both_versions(runs, old, new, figures):
         ("accumulate and clip", ([2 / 3, 1 / 3], [0.002, 1])),
     ],
 )
-def test_a_loop_that_changes_gradients_before_reduce_has_the_results_of_both_versions(loop_reports, change, figures):
-    assert_results_of_both_versions(loop_reports["upgrades"][change], "reduce", "backward", figures)
+def test_a_loop_changes_the_aggregate_or_with_an_option_its_own_gradient(loop_reports, change, figures):
+    gradients = loop_reports["upgrades"][change]
+    assert gradients["reduce"] == pytest.approx(figures[0], rel=1e-4)
+    assert gradients["None"] == gradients["backward"] == pytest.approx(figures[1], rel=1e-4)
+
+
+def test_the_median_of_a_buffer_is_an_option(loop_reports):
+    assert loop_reports["upgrades"]["buffer"] == {"None": 2, "select": 2, "median": 4}
 
 
 def test_buffers_and_metrics_have_the_results_of_both_versions(loop_reports):
     runs = loop_reports["upgrades"]
-    assert_results_of_both_versions(runs["buffer"], "median", "select", ({"level": 4}, {"level": 2}))
     assert_results_of_both_versions(
         runs["sum"], "trimmed", "pooled", ({"level": 0, "sum": 6}, {"level": 0, "sum": 5.7})
     )
@@ -168,11 +172,7 @@ def test_buffers_and_metrics_have_the_results_of_both_versions(loop_reports):
     assert runs["update"] == pytest.approx(1.9)
 
 
-def test_only_programs_whose_results_differ_between_the_versions_warn(loop_reports):
-    unchanged = loop_reports["upgrades"]["unchanged"]
-    assert unchanged.keys() > NO_CHANGES.keys()
-    assert not any(unchanged.values()), unchanged
-    assert len(loop_reports["upgrades"]["second optimizer"]) == 1
+def test_overlap_refuses_to_aggregate_in_reduce(loop_reports):
     assert "aggregate_in='reduce'" in loop_reports["upgrades"]["overlap"]
 
 

@@ -191,6 +191,8 @@ LOOPS = {
 
 def run_loop(loop, reducers, fault=None):
     modules, observed = loop(reducers, make_batches(fault=fault))
+    for reducer in reducers:
+        reducer.compare_replicas()
     return {"states": [gather_full_tensors(module.state_dict()) for module in modules], "observed": observed}
 
 
@@ -332,6 +334,7 @@ def find_buffer_source_ranks():
         for name, value in values.items():
             setattr(module, name, value.clone())
         buffers.agree_on_values()
+        buffers.write_agreed_values()
         rank_results = gather_from_ranks((values, dict(module.named_buffers())))
         owners[case] = {
             name: next(

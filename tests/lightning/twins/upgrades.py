@@ -74,21 +74,9 @@ CHANGES = {
     "unscale and clip": {"change": clip_gradient, "scales": True},
     "accumulate and clip": {"change": clip_gradient, "passes": (False, True)},
 }
-NO_CHANGES = {
-    "nothing": {},
-    "read": {"change": lambda weight, step: weight.grad.norm()},
-    "unscale": {"scales": True},
-    "accumulate": {"passes": (True, False, True)},
-    "last pass without sync": {"passes": (True, False)},
-    "clip own gradient without sync": {"passes": (False,), "change": clip_gradient},
-    "clip without reduce": {"change": clip_gradient, "reduces": False},
-    "clip with overlap": {"change": clip_gradient, "overlap": True},
-}
 
 
-def train_with_gradient_change(
-    change=None, steps=3, scales=False, passes=(True,), reduces=True, overlap=False, **options
-):
+def train_with_gradient_change(change=None, steps=3, scales=False, passes=(True,), overlap=False, **options):
     """The last gradient of a loop that calls `change` between `backward` and `reduce`."""
     module = nn.Linear(2, 1, bias=False)
     model, optimizer = DistributedDataParallel(module), torch.optim.SGD(module.parameters(), lr=0.0)
@@ -102,28 +90,10 @@ def train_with_gradient_change(
         scaler.unscale_(optimizer)
         if change is not None:
             change(module.weight, step)
-        if reduces:
-            reducer.reduce(optimizer)
+        reducer.reduce(optimizer)
         scaler.step(optimizer)
         scaler.update()
     return module.weight.grad[0].tolist()
-
-
-def train_with_two_optimizers(views, clips_second_early=False):
-    """A loop that clips each gradient after its `reduce`, or the second one before all."""
-    module = nn.Linear(2, 1)
-    model, reducer = DistributedDataParallel(module, gradient_as_bucket_view=views), RobustReducer("mean")
-    optimizers = {p: torch.optim.SGD([p], lr=0.1) for p in module.parameters()}
-    reducer.attach(model)
-    for step in range(3):
-        model(torch.tensor(INPUTS[get_rank()])).sum().backward()
-        if clips_second_early and step == 0:
-            clip_gradient(module.bias, step, 0.5)
-        for parameter, optimizer in optimizers.items():
-            reducer.reduce(optimizer)
-            clip_gradient(parameter, step)
-            optimizer.step()
-            optimizer.zero_grad(set_to_none=False)
 
 
 def catch_overlap_error():
@@ -231,26 +201,11 @@ def run_upgrade_scenarios():
     results = {"saved": inspect_saved_modules(), "overlap": catch_overlap_error()}
     for name, case in CHANGES.items():
         results[name] = {
-            str(way): run_and_collect_warnings(train_with_gradient_change, **case, aggregate_in=way)
-            for way in (None, "backward", "reduce")
+            str(way): train_with_gradient_change(**case, aggregate_in=way) for way in (None, "backward", "reduce")
         }
-    results["unchanged"] = {
-        name: run_and_collect_warnings(train_with_gradient_change, **case)["warnings"]
-        for name, case in NO_CHANGES.items()
-    }
-    for views in (False, True):
-        results["unchanged"][f"two optimizers, {views=}"] = run_and_collect_warnings(train_with_two_optimizers, views)[
-            "warnings"
-        ]
-    results["unchanged"]["Trainer"] = run_and_collect_warnings(fit_rank_value_module)["warnings"]
-    results["unchanged"]["update"] = run_and_collect_warnings(fit_rank_value_module, "torchmetrics", "update")[
-        "warnings"
-    ]
     results["update"] = fit_rank_value_module("torchmetrics", "update", metrics="trimmed")["mean"]
-    results["second optimizer"] = run_and_collect_warnings(train_with_two_optimizers, False, True)["warnings"]
     results["buffer"] = {
-        str(rule): run_and_collect_warnings(fit_rank_value_module, "buffer", buffers=rule)
-        for rule in (None, "select", "median")
+        str(rule): fit_rank_value_module("buffer", buffers=rule)["level"] for rule in (None, "select", "median")
     }
     for use in ("sum", "torchmetrics"):
         results[use] = {

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from byzflow.common.torch_internals import copy_tensors, flatten_tensors
 from byzflow.layout import send_to_device
-from byzflow_lightning.reducer.buffers.buffer_copies import Tensors, is_dense
+from byzflow_lightning.reducer.buffers.buffer_copies import Tensors, is_bitwise_equal, is_dense
 from byzflow_lightning.reducer.host.copies import HostCopy, view_as_bytes
 
 _get_dtype_and_shape = attrgetter("dtype", "shape")
@@ -24,10 +24,11 @@ _get_class_layout_device = attrgetter("__class__", "layout", "device")
 class FlatBuffers:
     """The last agreed values of some buffers, and this rank's present ones.
 
-    Buffers that get medians have `unrounded` values, in float64. Ranks with the same `key` hold the same buffers.
+    Buffers that get medians have `unrounded` values, in float64, and are written at once. The others keep this rank's
+    `own` values until `write_last_values`. Ranks with the same `key` hold the same buffers.
     """
 
-    def __init__(self, last: Tensors, unrounded: Tensors | None) -> None:
+    def __init__(self, last: Tensors, own: Tensors, unrounded: Tensors | None) -> None:
         self.names = list(last)
         self._forms = list(map(_get_dtype_and_shape, last.values()))
         self.dtype = self._forms[0][0]
@@ -38,7 +39,10 @@ class FlatBuffers:
         self._starts = (self.sizes.cumsum() - self.sizes) * self.dtype.itemsize  # of each buffer, in bytes
         self.last = torch.cat([value.flatten() for value in last.values()])
         self.unrounded: Tensor | None = None
-        if unrounded is not None:
+        self.own = self.last
+        if unrounded is None:
+            self.own = torch.cat([own[name].flatten() for name in last])
+        else:
             self.unrounded = torch.cat([unrounded.get(name, last[name]).double().flatten() for name in last])
         self._buffers: list[Any] = []
         self._copy: HostCopy | None = None
@@ -47,28 +51,31 @@ class FlatBuffers:
 
     def start(self, buffers: dict[str, Any]) -> bool:
         """Begin to copy the buffers to the host. Return False if they no longer have the form of the last values."""
-        self._buffers = list(map(buffers.get, self.names))
         self._copy = None
-        if len(set(map(type, self._buffers))) > 1 or not is_dense(self._buffers[0]):
-            return False
-        if len(set(map(_get_class_layout_device, self._buffers))) > 1:
-            return False
-        if list(map(_get_dtype_and_shape, self._buffers)) != self._forms:
+        if not self._take_buffers(buffers):
             return False
         with torch.no_grad():
             self._copy = HostCopy(torch.cat(self._buffers) if self._are_vectors else flatten_tensors(self._buffers))
         return True
+
+    def _take_buffers(self, buffers: dict[str, Any]) -> bool:
+        self._buffers = list(map(buffers.get, self.names))
+        if len(set(map(type, self._buffers))) > 1 or not is_dense(self._buffers[0]):
+            return False
+        if len(set(map(_get_class_layout_device, self._buffers))) > 1:
+            return False
+        return list(map(_get_dtype_and_shape, self._buffers)) == self._forms
 
     def has_started(self, buffers: dict[str, Any]) -> bool:
         """Return whether a copy of these very tensors has begun, and is not read yet."""
         return self._copy is not None and all(map(is_, map(buffers.get, self.names), self._buffers))
 
     def read_changes(self) -> bytes:
-        """End the copy. Return one bit for each buffer: whether it differs from its last value."""
+        """End the copy. Return one bit for each buffer: whether it has changed on this rank."""
         assert self._copy is not None
         self._local = self._copy.read()
         self._copy = None
-        return np.packbits(self._compare_with_last()).tobytes()
+        return np.packbits(self._compare(self._local, self.own)).tobytes()
 
     def select_coordinates(self, changes: list[bytes]) -> NDArray[np.bool_] | slice | None:
         """Return the coordinates of all changed buffers, or None without a change.
@@ -84,6 +91,12 @@ class FlatBuffers:
         if is_changed.any():
             return is_changed.repeat(self.sizes)
         return None
+
+    def list_names(self, coordinates: Any) -> list[str]:
+        """Return the buffers at a result of `select_coordinates`."""
+        if isinstance(coordinates, slice):
+            return self.names
+        return list(compress(self.names, coordinates[self._starts // self.dtype.itemsize]))
 
     def is_finite(self) -> bool:
         """Return whether this rank's present values hold neither NaN nor Inf."""
@@ -101,23 +114,32 @@ class FlatBuffers:
         views = parts if self._are_vectors else map(Tensor.view, parts, self._shapes)
         return dict(zip(self.names, views, strict=True))
 
-    def keep_values(self, coordinates: Any, values: Tensor, should_write: bool) -> list[str]:
-        """Replace last values in place, and return the names of the overwritten buffers.
-
-        `values` are the agreed ones at `coordinates`. With `should_write`, each of the model's buffers that differs
-        from its last value is overwritten too, unseen by autograd.
-        """
+    def keep_values(self, coordinates: Any, values: Tensor) -> None:
+        """Replace the last values at these coordinates by the agreed ones, in place. Write statistics to the model."""
         if self.unrounded is not None:
             self.unrounded.numpy()[coordinates] = values.numpy()
         _view_as_items(self.last)[coordinates] = _view_as_items(values.to(self.dtype))
-        if not should_write:
-            return []
-        differs = self._compare_with_last().tolist()
+        if self.unrounded is None:
+            _view_as_items(self.own)[:] = _view_as_items(self._local)
+        else:
+            self._overwrite(self._local)
+
+    def has_unwritten_values(self) -> bool:
+        return not is_bitwise_equal(self.own, self.last)
+
+    def write_last_values(self, buffers: dict[str, Any]) -> None:
+        """Replace the `own` values in the model, which must still hold them."""
+        if self._take_buffers(buffers):
+            self._overwrite(self.own)
+            _view_as_items(self.own)[:] = _view_as_items(self.last)
+
+    def _overwrite(self, present: Tensor) -> None:
+        """Write each last value that differs from the present one to the model, unseen by autograd."""
+        differs = self._compare(present, self.last).tolist()
         if any(differs):
             with torch.inference_mode():
                 sources = list(compress(self._stage_last_values(self._buffers[0].device), differs))
                 copy_tensors(list(map(attrgetter("data"), compress(self._buffers, differs))), sources)
-        return list(compress(self.names, differs))
 
     def _stage_last_values(self, device: torch.device) -> list[Tensor]:
         """Return the last value of each buffer on a device. The tensors are reused, since making them takes long."""
@@ -127,9 +149,9 @@ class FlatBuffers:
         self._staged[0].copy_(values)
         return self._staged[1]
 
-    def _compare_with_last(self) -> NDArray[np.bool_]:
-        """Return for each buffer whether this rank's value differs from the last agreed one, in any bit."""
-        differs = view_as_bytes(self._local).numpy() != view_as_bytes(self.last).numpy()
+    def _compare(self, first: Tensor, second: Tensor) -> NDArray[np.bool_]:
+        """Return for each buffer whether two flat vectors differ in any of its bits."""
+        differs = view_as_bytes(first).numpy() != view_as_bytes(second).numpy()
         return np.logical_or.reduceat(differs, self._starts)
 
 

@@ -104,19 +104,37 @@ class StatisticsMean:
         np.maximum(mean, MIN_VARIANCE_SHARE * center, out=mean, where=self._is_variance[columns])
         return torch.from_numpy(mean)
 
+    def mark_familiar(self, name: str, gaps: NDArray[np.float64], is_new: bool) -> NDArray[np.bool_]:
+        """Add the outliers of a buffer without statistics to the history. Return for each rank whether its one counts.
+
+        `gaps` are 0 for the other ranks, (n,). Their distances are no measure: the first codebooks differ entirely.
+        Without `is_new`, the ranks keep their values, so a lasting outlier may stem from a single step.
+        """
+        columns = self.find_columns([f"{name} as a whole"], [1])
+        column_gaps = gaps.clip(max=MAX_GAP).astype(np.float32)[:, None]
+        peaks = self._peaks[:, columns] = np.maximum(PEAK_DECAY * self._peaks[:, columns], column_gaps)
+        is_seldom_far = self._count_far_steps((column_gaps > 0) & is_new, columns)
+        is_familiar: NDArray[np.bool_] = column_gaps <= MAX_GAP_RATIO * _find_references(peaks, self._f)
+        return (is_familiar & is_seldom_far)[:, 0]
+
     def _mark_bounded(self, gaps: NDArray[np.float32], columns: Any) -> NDArray[np.bool_]:
         """Add a step to the history. A far value counts if other ranks had such ones, and its rank is seldom far."""
         peaks = self._peaks[:, columns]
-        far_steps = self._far_steps[:, columns]
         is_far = gaps > MAX_GAP_RATIO * _find_references(gaps, self._f)
         is_familiar = gaps <= MAX_GAP_RATIO * _find_references(peaks, self._f)
         peaks *= PEAK_DECAY
         self._peaks[:, columns] = np.maximum(peaks, gaps, out=peaks)
+        is_bounded: NDArray[np.bool_] = (is_familiar | ~is_far) & self._count_far_steps(is_far, columns)
+        return is_bounded
+
+    def _count_far_steps(self, is_far: NDArray[np.bool_], columns: Any) -> NDArray[np.bool_]:
+        """Add a step to the surplus of far steps, and return where that is still small."""
+        far_steps = self._far_steps[:, columns]
         far_steps += is_far & (far_steps < 2 * MAX_FAR_STEPS)
         far_steps -= ~is_far & (far_steps > 0)
         self._far_steps[:, columns] = far_steps
-        is_bounded: NDArray[np.bool_] = (is_familiar | ~is_far) & (far_steps < MAX_FAR_STEPS)
-        return is_bounded
+        is_seldom_far: NDArray[np.bool_] = far_steps < MAX_FAR_STEPS
+        return is_seldom_far
 
 
 def _find_references(gaps: NDArray[np.float32], f: int) -> NDArray[np.float32]:

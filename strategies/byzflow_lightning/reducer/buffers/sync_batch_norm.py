@@ -6,8 +6,9 @@ in the backward pass, and with "auto" the deviations of a layer's previous call.
 
 The exact backward pass centres the gradient over all ranks. Each rank's gradient then has a large part that cancels
 only in the plain sum. With unequal weights, that part corrupts the running statistics. Centring on the rank's own batch
-avoids this, but loses about 1 / (batch size) of the signal. So the choice depends on the batch size, and on how often
-the aggregator departs from the mean. Each call chooses anew, since batches differ between steps, ranks and layers.
+avoids this, but loses about 1 / (batch size) of the signal, and all that tells the ranks' data apart. So the choice
+depends on the batch size, on whether the ranks are exchangeable, and on how often the aggregator departs from the mean.
+Each call chooses anew, since batches differ between steps, ranks and layers.
 """
 
 from __future__ import annotations
@@ -86,7 +87,7 @@ _forward_of_torch = nn.SyncBatchNorm.forward
 
 def choose_min_local_batch_size(aggregator: Operator) -> float:
     """Return the batch size of a rank from which gradients are centred locally."""
-    if aggregator.name == "mean":
+    if aggregator.name == "mean" or not getattr(aggregator, "exchangeable", True):
         return math.inf
     return MIN_LOSSLESS_BATCH_SIZE if declares_history(aggregator) else MIN_USABLE_BATCH_SIZE
 

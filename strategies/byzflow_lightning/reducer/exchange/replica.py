@@ -74,12 +74,14 @@ class Replica:
     ) -> None:
         """Replace DDP's reduction of gradients and its broadcast of buffers. Every rank must call this."""
         self.hook: ReduceBucket = self._reduce_bucket  # `AttackedDDP` wraps it
+        replica = weakref.proxy(self)  # no garbage collector looks into DDP's hook, so a cycle there would never end
         try:  # without annotations: torch reads them, and not as strings
-            ddp.register_comm_hook(None, lambda _, bucket: self.hook(bucket))
+            ddp.register_comm_hook(None, lambda _, bucket: replica.hook(bucket))
         except RuntimeError:
             hint = "attach one reducer once, and register no other hook"
             raise SpecError(f"the model has a communication hook already: {hint}") from None
-        self.ddp = weakref.ref(ddp)  # which holds this object where no garbage collector looks
+        vars(ddp)["_byzflow_replica"] = self  # the program may drop the reducer
+        self.ddp = weakref.ref(ddp)
         self.group, self.overlap = ddp.process_group, overlap
         self.parameters: list[Tensor] = list(ddp.parameters())
         self.checks: list[Any] = []  # `ReplicaCheck`s, which the reducer runs
@@ -95,9 +97,14 @@ class Replica:
         is_swapped = shared and names != first_names
         self.buffers = BufferAgreement(module, f, self.group, shared, ddp.parameters_to_ignore, buffer_rule, is_swapped)
         self._buffers_due = False
-        if broadcasts and next(module.buffers(), None) is not None:
+        self.buffers.is_broadcast = broadcasts and next(module.buffers(), None) is not None
+        if self.buffers.is_broadcast:
             disable: Any = torch.compiler.disable
             ddp.register_forward_pre_hook(disable(lambda model, _: self._sync_buffers_before_forward(model)))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Become None in a copy or a pickle of the DDP, which has no communication hook either."""
+        return type(None), ()
 
     def list_trained_parameters(self) -> list[Tensor]:
         """Return the parameters that are trained now, or were so before."""
@@ -111,10 +118,16 @@ class Replica:
         return [Reduction(self.overlap.audit, self.group, self.overlap, self.parameters, self.overlap.audit.skipped)]
 
     def _sync_buffers_before_forward(self, ddp: DistributedDataParallel) -> None:
-        """Agree on the buffers when DDP would broadcast them. Not so in evaluation, where ranks may differ."""
-        if ddp is self.ddp() and torch.is_grad_enabled() and self.buffers.shared:
-            if self._buffers_due:
-                self.buffers.agree_on_values()
+        """Write the agreed buffers when DDP would broadcast. An evaluation sends nothing, as one rank may run it."""
+        if ddp is not self.ddp() or not self.buffers.shared:
+            return
+        if torch.is_grad_enabled() and self._buffers_due:
+            self.buffers.agree_on_values()
+            if ddp.require_forward_param_sync:
+                self.buffers.write_agreed_values()
+        elif ddp.require_forward_param_sync:
+            self.buffers.write_unchanged_buffers()
+        if torch.is_grad_enabled():
             self._buffers_due = ddp.require_backward_grad_sync
 
     @hide_collectives

@@ -81,7 +81,7 @@ class ShardReducer:
         self.aggregate = aggregate
         self._create_shards = create_shards
         self._mark_unusable, self._on_backward = own.mark_unusable, on_backward
-        is_shared = f > 0  # FSDP leaves each rank its own buffers
+        is_shared = f > 0  # FSDP broadcasts no buffers, so this only lets them be repaired
         self.buffers = BufferAgreement(self.model, f, self.group, is_shared, rule=buffer_rule)
         unit_ids = set(map(id, self._fsdp2_modules))  # `==` on a metric of torchmetrics is always true
         for name, module in self.model.named_modules():

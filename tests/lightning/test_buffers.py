@@ -1,0 +1,109 @@
+"""Healthy ranks have the buffers of plain DDP, a faulty rank spoils none, and a finished run frees its model."""
+
+import math
+
+import numpy as np
+import pytest
+
+from byzflow_lightning.reducer.buffers.statistics_mean import MAX_FAR_STEPS, StatisticsMean
+from tests.lightning import buffer_jobs as jobs
+from tests.lightning.shared_ranks import call_on_ranks
+from tests.tiers import weekly_case
+
+ALWAYS = range(jobs.STEPS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "hook", "is_manual", "aggregator", "options"),
+    [
+        (jobs.Pooling, "on_before_optimizer_step", False, "auto", {}),
+        (jobs.Pooling, "on_train_batch_end", False, "mean", {}),
+        (jobs.Pooling, "on_train_batch_end", True, "auto", {}),
+        (jobs.OwnState, "", True, "auto", {}),
+        (jobs.OwnState, "on_validation_epoch_start", False, "auto", {}),
+        weekly_case(jobs.Pooling, "on_after_backward", False, "auto", {}),
+        weekly_case(jobs.Pooling, "on_train_batch_end", False, "auto", {}),
+        weekly_case(jobs.Pooling, "on_before_optimizer_step", False, "auto", {"accumulate_grad_batches": 3}),
+        weekly_case(jobs.OwnState, "", False, "auto", {"accumulate_grad_batches": 3}),
+        weekly_case(jobs.OwnState, "", False, "mean", {}),
+        weekly_case(jobs.OwnState, "on_train_epoch_start", True, "auto", {}),
+        weekly_case(jobs.OwnState, "on_train_epoch_start", False, "auto", {"limit_val_batches": 0}),
+    ],
+)
+def test_each_rank_sees_the_buffers_of_plain_ddp(kind, hook, is_manual, aggregator, options):
+    plain, robust = call_on_ranks(4, jobs.compare_with_ddp, kind, hook, is_manual, aggregator, options)
+    assert robust == plain
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_a_loop_sees_the_buffers_that_it_sees_without_a_reducer(is_sharded):
+    plain, robust = call_on_ranks(4, jobs.keep_state_in_loop, is_sharded)
+    assert robust == plain
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("aggregator", ["auto", weekly_case("median")])
+def test_a_running_mean_keeps_its_rare_samples(aggregator):
+    plain = call_on_ranks(4, jobs.track_running_mean, None)
+    assert plain > 2  # without them, it is 0.5
+    assert call_on_ranks(4, jobs.track_running_mean, aggregator) == pytest.approx(plain, rel=0.05)
+
+
+@pytest.mark.slow
+def test_rare_samples_do_not_admit_a_misscaled_rank():
+    assert call_on_ranks(4, jobs.track_running_mean, "auto", 100) < 15  # that rank's own mean is above 200
+
+
+@pytest.mark.slow
+def test_a_resumed_run_remembers_the_outliers_of_a_buffer():
+    resumed, without_history = call_on_ranks(4, jobs.resume_running_mean)
+    assert resumed == call_on_ranks(4, jobs.track_running_mean, "auto") != without_history
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["automatic", "manual", "loop", "FSDP"])
+@pytest.mark.parametrize(
+    "fault", [(0, ALWAYS, 3), weekly_case((2, [5], 1000)), weekly_case((0, [0], 1000)), weekly_case((0, [7], math.nan))]
+)
+def test_a_faulty_rank_does_not_spoil_a_codebook(way, fault):
+    final_errors, saved_errors = call_on_ranks(4, jobs.spoil_codebook, way, *fault)
+    assert max(final_errors + saved_errors) < 0.2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["automatic", "manual"])
+def test_a_slightly_wrong_codebook_of_rank_0_is_neither_saved_nor_returned(way):
+    final_errors, saved_errors = call_on_ranks(4, jobs.spoil_codebook, way, 0, ALWAYS, 1.08)
+    assert max(final_errors + saved_errors) < 0.12  # one wrong step adds 0.16
+
+
+def test_an_outlier_counts_after_f_other_ranks_had_one_unless_it_keeps_coming():
+    history = StatisticsMean(5, 2, {})
+
+    def is_admitted(rank, gap):
+        return history.mark_familiar("mean", gap * np.eye(5)[rank], is_new=True)[rank]
+
+    assert [is_admitted(rank, 1.0) for rank in (0, 1, 2)] == [False, False, True]
+    assert not is_admitted(3, 5.0)
+    assert [is_admitted(4, 1.0) for _ in range(MAX_FAR_STEPS)] == [True] * (MAX_FAR_STEPS - 1) + [False]
+
+
+@pytest.mark.slow
+def test_sync_batch_norm_has_the_exact_gradient_unless_the_ranks_are_exchangeable():
+    assert call_on_ranks(4, jobs.measure_sync_batch_norm_gap, False) < 1e-5
+    assert call_on_ranks(4, jobs.measure_sync_batch_norm_gap, True) > 0.1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "way", ["callback", "loop", *map(weekly_case, ["replays", "watch", "attack", "attack and defence", "FSDP"])]
+)
+def test_a_finished_run_frees_its_model(way):
+    assert call_on_ranks(4, jobs.count_living_models, way) == 0
+
+
+@pytest.mark.slow
+def test_a_model_stays_protected_without_a_reference_to_its_reducer():
+    assert call_on_ranks(4, jobs.train_with_dropped_reducer) == 1
