@@ -102,10 +102,8 @@ def test_a_resumed_run_gets_the_same_statistics(batch_norm_reports):
 
 
 @pytest.mark.slow
-def test_sync_batch_norm_keeps_a_rare_flag_and_another_buffer_warns(batch_norm_reports):
-    assert batch_norm_reports["flag"]["variance"] == pytest.approx(1 / 48, rel=0.1)
-    (warning,) = batch_norm_reports["flag"]["warnings"]
-    assert "buffer rate" in warning
+def test_sync_batch_norm_keeps_a_rare_flag(batch_norm_reports):
+    assert batch_norm_reports["flag"] == pytest.approx(1 / 48, rel=0.1)
 
 
 @pytest.mark.parametrize("offset", [-3.9, 3.9, 50.0, 1e300])

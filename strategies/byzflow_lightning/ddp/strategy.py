@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from abc import ABC
 from collections.abc import Iterable
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from functools import partial, wraps
 from os import PathLike
 from typing import TYPE_CHECKING, Any
@@ -91,8 +91,7 @@ class RobustRanks(Base):
         with other results is reported, and "auto" excludes it the second time.
         With FSDP, they multiply seeded matrices, and so test only matrix products. Default: no replays.
     buffers : "select" uses the median of running statistics, and one rank's value of other buffers. "median" takes the
-        median of all floating-point buffers and leaves the others alone. None is "select", and
-        warns once if f > 0 and such a buffer differs between the ranks. With "auto", None never warns, and gives
+        median of all floating-point buffers and leaves the others alone. None is "select", except that "auto" gives
         running statistics a bounded mean.
     metrics : "pooled" computes metrics over all ranks' samples, unless a callback or scheduler monitors them. "trimmed"
         makes each logged value the trimmed mean of the ranks' own values; torchmetrics that only
@@ -228,6 +227,7 @@ class RobustRanks(Base):
             if isinstance(self.model, DistributedDataParallel):
                 self._backward_tracker = BackwardTracker(self.model)
             for buffers in self.reducer.buffer_agreements:  # Lightning's DDP sends none under manual optimization
+                buffers.is_broadcast &= trainer.lightning_module.automatic_optimization
                 buffers.shared &= bool(self.f or trainer.lightning_module.automatic_optimization)
         if self._run is not None:
             self._run.release()
@@ -394,6 +394,13 @@ class RobustRanks(Base):
         """Heal the replicas before `on_train_end`, in which programs may change those of rank 0 alone."""
         self.reducer.compare_replicas(ends_training=True)
         return end_fit()
+
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        """Return the module's state, with another rank's value of each buffer that is an outlier on this one."""
+        with ExitStack() as stack:
+            for buffers in self.reducer.buffer_agreements:
+                stack.enter_context(buffers.lend_agreed_values())
+            return super().lightning_module_state_dict()
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Add the aggregator's state to a checkpoint. Every rank must call this."""

@@ -181,10 +181,8 @@ class RareFlagModule(nn.Module):
     def __init__(self):
         super().__init__()
         self.norm = nn.SyncBatchNorm(1)
-        self.register_buffer("rate", torch.zeros(()))
 
     def forward(self, flags):
-        self.rate.lerp_(flags.mean(), 0.1)
         return self.norm(flags)
 
 
@@ -194,13 +192,12 @@ def measure_rare_flag_variance(reducer):
     with allow_sync_batch_norm_on_cpu():
         model = nn.parallel.DistributedDataParallel(module)
     reducer.attach(model)
-    with capture_difference_warnings() as warnings:
-        for step in range(63):
-            flags = torch.zeros(16, 1)
-            flags[0] = step % 3 == get_rank()
-            model.zero_grad()
-            (0 * model(flags)).sum().backward()
-    return {"variance": float(module.norm.running_var), "warnings": warnings}
+    for step in range(63):
+        flags = torch.zeros(16, 1)
+        flags[0] = step % 3 == get_rank()
+        model.zero_grad()
+        (0 * model(flags)).sum().backward()
+    return float(module.norm.running_var)
 
 
 def collect_batch_norm_reports():
