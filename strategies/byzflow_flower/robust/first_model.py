@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from logging import getLogger
 from statistics import mode
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from flwr.common import Code, GetParametersIns, Parameters
@@ -24,11 +26,22 @@ from byzflow_flower.robust.metric_functions import is_from_flower
 logger = getLogger("flwr")  # Flower's own
 MAX_ASKED = 11  # with a fifth faulty, they are the majority of so many in one run of a hundred
 TIMEOUT_S = 600  # if the app has no round_timeout
-# Random initializations of arrays of at least this size differ by far less than this ratio.
-MIN_COMPARED_SIZE = 30
+# The scales of random initializations differ by less than these ratios, and those of small arrays by more.
 MAX_SCALE_RATIO = 3.0
+MAX_SMALL_SCALE_RATIO = 10.0
+MIN_LARGE_SIZE = 30
+MAX_EXCESS = 1000.0  # above that of any finite scales
 ADVICE = "pass initial_parameters to your strategy"
-Scales = dict[tuple[Any, ...], NDArray[Any]]
+
+
+class _Summary(NamedTuple):
+    """The root mean square and the deviation of an array, and a digest of its values."""
+
+    scales: NDArray[np.float64]
+    digest: bytes
+
+
+Summaries = dict[tuple[Any, ...], _Summary]
 
 
 def choose_first_model(
@@ -53,7 +66,7 @@ def choose_first_model(
         return None
     text = "the initial model is a typical one of %d clients' models, which a deliberate attacker can still choose: %s"
     logger.warning(text, len(models), ADVICE)
-    return models[_find_typical(list(map(_measure_scales, models)))]
+    return models[_find_typical(list(map(_summarize_arrays, models)))]
 
 
 def _request_model(client: ClientProxy, timeout: float) -> list[Parameters]:
@@ -64,27 +77,40 @@ def _request_model(client: ClientProxy, timeout: float) -> list[Parameters]:
     return []
 
 
-def _measure_scales(model: Parameters) -> Scales:
-    """Return the root mean square and the deviation of each array, by its place and shape."""
-    scales = {}
+def _summarize_arrays(model: Parameters) -> Summaries:
+    """Return the summary of each array, by its place and shape."""
+    summaries = {}
     for name, array in to_unchecked_record(model).items():
         with suppress(BadArray), np.errstate(all="ignore"):
             values = read_numeric(array).astype(float)
-            scales[name, values.shape] = np.array([np.sqrt(np.square(values).mean()), values.std()])
-    return scales
+            if values.size:
+                scales = np.array([np.sqrt(np.square(values).mean()), values.std()])
+                summaries[name, values.shape] = _Summary(scales, hashlib.sha256(values.tobytes()).digest())
+    return summaries
 
 
-def _find_typical(models: list[Scales]) -> int:
-    """Return the first model with the usual shapes, among those that have the fewest arrays of an unusual scale."""
+def _find_typical(models: list[Summaries]) -> int:
+    """Return the first model with the usual shapes, among those whose arrays are the least unusual."""
     keys = mode(map(tuple, models))
-    faults = {index: 0 for index, scales in enumerate(models) if tuple(scales) == keys}
+    candidates = [index for index, summaries in enumerate(models) if tuple(summaries) == keys]
+    excess = np.zeros(len(candidates))
     for key in keys:
-        scales = np.array([models[index][key] for index in faults])
-        scales[np.isnan(scales)] = np.inf
-        usual = np.sort(scales, 0)[(len(scales) - 1) // 2]
-        is_usual = (usual / MAX_SCALE_RATIO <= scales) & (scales / MAX_SCALE_RATIO <= usual)
-        if np.prod(key[1]) < MIN_COMPARED_SIZE:
-            is_usual = np.isfinite(scales)
-        for index, is_typical in zip(faults, is_usual.all(1), strict=True):
-            faults[index] += not is_typical
-    return min(faults, key=faults.__getitem__)
+        excess += _measure_excess([models[index][key] for index in candidates], int(np.prod(key[1])))
+    return candidates[int(excess.argmin())]
+
+
+@np.errstate(all="ignore")
+def _measure_excess(arrays: list[_Summary], size: int) -> NDArray[np.float64]:
+    """Return how far each client's array is outside the usual scales, as a logarithm.
+
+    An array that most clients share, such as a zero bias or a pretrained layer, leaves no room for another one.
+    """
+    ((digest, count),) = Counter(array.digest for array in arrays).most_common(1)
+    if 2 * count > len(arrays):
+        return np.array([0.0 if array.digest == digest else MAX_EXCESS for array in arrays])
+    scales = np.nan_to_num([array.scales for array in arrays], nan=np.inf, posinf=np.inf)
+    usual = np.sort(scales, 0)[(len(scales) - 1) // 2]
+    max_ratio = MAX_SCALE_RATIO if size >= MIN_LARGE_SIZE else MAX_SMALL_SCALE_RATIO
+    distances = np.where(scales == usual, 0.0, np.abs(np.log(scales / usual)))
+    excess: NDArray[np.float64] = (distances.max(1) - np.log(max_ratio)).clip(0, MAX_EXCESS)
+    return excess
