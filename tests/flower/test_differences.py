@@ -162,7 +162,7 @@ def test_the_option_names_a_part_of_the_model(caplog: Any) -> None:
 
     model = {"plain": INITIAL_WEIGHTS, "control": INITIAL_WEIGHTS, "control.unused": INITIAL_WEIGHTS}
     result = train_model(
-        Robust(DifferenceAddingFedAvg(), "auto", f=F, differences="control*"), compute_client_reply, model
+        Robust(DifferenceAddingFedAvg(), "auto", f=F, differences="control*", tied={}), compute_client_reply, model
     )
     baseline = train_model(
         Robust(FedAvg(fraction_evaluate=0.0), "auto", f=F, tied={}),

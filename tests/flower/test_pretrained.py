@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import nullcontext
 from typing import Any
 
 import numpy as np
@@ -25,6 +26,8 @@ START = {
     "frozen": np.zeros(2, np.float32),
 }
 
+TIED = {"head": "embedding", "twin": "embedding"}
+
 
 def train_model(strategy: Robust, update: Update, rounds: int = 2, **options: Any) -> dict[str, np.ndarray]:
     result = strategy.start(
@@ -34,7 +37,7 @@ def train_model(strategy: Robust, update: Update, rounds: int = 2, **options: An
 
 
 def make_robust_fedavg(aggregator: str | None = None, **options: Any) -> Robust:
-    return Robust(FedAvg(fraction_evaluate=0.0), aggregator, **{"f": 1, **options})
+    return Robust(FedAvg(fraction_evaluate=0.0), aggregator, **{"f": 1, "tied": TIED, **options})
 
 
 def increment_embedding_and_bias(sent: dict[str, np.ndarray], place: int) -> dict[str, np.ndarray]:
@@ -52,10 +55,11 @@ def test_all_names_of_a_tied_array_get_its_new_values(trained: Any) -> None:
 
 
 @pytest.mark.medium
-def test_a_guessed_tie_is_warned_of_and_an_argument_decides(caplog: pytest.LogCaptureFixture) -> None:
-    train_model(make_robust_fedavg("median"), increment_embedding_and_bias)
-    assert caplog.text.count("pass tied={'head': 'embedding', 'twin': 'embedding'}") == 1
-    caplog.clear()
+def test_a_possible_tie_is_refused_until_an_argument_decides(caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(SpecError, match=f"tied={TIED}"):
+        train_model(make_robust_fedavg("median", tied=None), increment_embedding_and_bias)
+    with pytest.raises(SpecError, match=f"tied={TIED}"):  # before any client trains
+        train_model(make_robust_fedavg("median", tied=None, trained=("embedding", "bias")), lambda *_: 1 / 0)
     for tied in ({}, {"head": "embedding"}):
         model = train_model(make_robust_fedavg("median", tied=tied), increment_embedding_and_bias)
         assert model["head"] == pytest.approx(START["head"] + 2 * bool(tied))
@@ -69,7 +73,7 @@ def test_a_guessed_tie_is_warned_of_and_an_argument_decides(caplog: pytest.LogCa
 
 @pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize(
-    ("frozen", "trained", "is_tie"),
+    ("frozen", "trained", "may_be_tied"),
     [
         ("classifier.original_module.weight", "classifier.modules_to_save.default.weight", False),
         ("transformer.wte.weight", "lm_head.modules_to_save.default.weight", False),
@@ -81,13 +85,12 @@ def test_a_guessed_tie_is_warned_of_and_an_argument_decides(caplog: pytest.LogCa
         ("target_embedding.weight", "source_embedding.weight", True),
     ],
 )
-def test_the_guess_knows_the_names_of_copies(frozen: str, trained: str, is_tie: bool, caplog: Any) -> None:
+def test_an_array_with_the_name_of_a_copy_stays(frozen: str, trained: str, may_be_tied: bool) -> None:
     start = to_record(dict.fromkeys((frozen, trained), START["head"]))
-    result = make_robust_fedavg("median").start(
-        make_grid_from_update(lambda sent, place: {trained: sent[trained] + 1}), start, num_rounds=1
-    )
-    assert result.arrays[frozen].numpy() == pytest.approx(START["head"] + is_tie)
-    assert caplog.text.count(f"pass tied={ {frozen: trained} }") == 1
+    grid = make_grid_from_update(lambda sent, place: {trained: sent[trained] + 1})
+    with pytest.raises(SpecError, match=f"tied={ {frozen: trained} }") if may_be_tied else nullcontext():
+        result = make_robust_fedavg("median", tied=None).start(grid, start, num_rounds=1)
+        assert result.arrays[frozen].numpy() == pytest.approx(START["head"])
 
 
 @pytest.mark.sweep(quick=1)
@@ -208,7 +211,7 @@ def test_too_few_sampled_clients_are_an_error_before_the_server_evaluates() -> N
 
 def test_a_model_of_integers_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     start = to_record({"w": np.ones(3, np.float32), "half": np.ones(9, np.int16)})  # bfloat16, seen as int16
-    make_robust_fedavg("median").start(
+    make_robust_fedavg("median", tied=None).start(
         grid=make_grid_from_update(lambda sent, place: sent), initial_arrays=start, num_rounds=1
     )
     assert re.search(r"75%.*integers", caplog.text)

@@ -30,14 +30,14 @@ def measure_head_distance_to_ten(model):
 
 
 def train_model(rounds=2, aggregator="loss_selection", **options):
-    strategy = Robust(FedAvg(fraction_evaluate=0.0), aggregator, **options)
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), aggregator, tied={"head": "embedding"}, **options)
     arrays = strategy.start(
         make_grid_from_update(make_honest_or_attack_arrays), to_record(START), num_rounds=rounds
     ).arrays
     return strategy, {name: array.numpy().tolist() for name, array in arrays.items()}
 
 
-@pytest.mark.parametrize("options", [{}, {"f": 1}, {"buffers": "server"}, {"tied": {"head": "embedding"}}])
+@pytest.mark.parametrize("options", [{}, {"f": 1}, {"buffers": "server"}])
 def test_two_of_five_clients_change_no_array_and_the_function_sees_the_next_model(options):
     def record_model_and_compute_loss(model):
         models.append({name: array.numpy().tolist() for name, array in model.items()})

@@ -7,15 +7,13 @@ Language models have them: the embedding is also the last layer. `state_dict()` 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
-from logging import getLogger
+from collections.abc import Collection, Mapping
 
 from flwr.app import ArrayRecord
 
-from byzflow.aggregation.model_arrays import find_tied_arrays as find_equal
+from byzflow.aggregation.model_arrays import find_tied_arrays
 from byzflow.errors import ArgumentError, SpecError, suggest_names
 
-logger = getLogger("flwr")  # Flower's own
 COPY_NAME_PATTERN = re.compile(
     r"original|original_module|modules_to_save"  # PEFT
     r"|ref|reference|(ref|reference|frozen|global|old|prev|previous)_(model|net|policy)"  # TRL, MOON, FedProx
@@ -27,7 +25,7 @@ COPY_NAME_PATTERN = re.compile(
 
 
 class Ties:
-    """The arrays that follow another one: as declared (name -> name that clients send back), or guessed for None."""
+    """The arrays that follow another one: name -> name that clients send back. With None, a possible tie is refused."""
 
     def __init__(self, declared: Mapping[str, str] | None) -> None:
         if declared is not None:
@@ -50,47 +48,34 @@ class Ties:
                 forms = " and ".join(f"{name!r} is {_get_shape_and_dtype(model, name)}" for name in names)
                 raise SpecError(f"tied arrays must have one shape and dtype, but {forms}")
 
-    def guess_from_equal_arrays(self, model: ArrayRecord, sent_back: Collection[str]) -> None:
-        """Unless ties are declared, tie each array that is not sent back to an equal one that is, and warn."""
-        if not self._guesses or self._sent_back == frozenset(sent_back):
+    def check_unreturned_arrays(
+        self, model: ArrayRecord, unreturned: Collection[str], returned: Collection[str]
+    ) -> None:
+        """Unless ties are declared, raise SpecError if an array that is not sent back equals one that is.
+
+        A tied array that keeps its values undoes the training of its twin, but a frozen copy must keep them. An array
+        whose name marks it as a copy is not in doubt.
+        """
+        if not self._guesses or self._sent_back == frozenset(returned):
             return
-        is_first = self._sent_back is None
-        self._sent_back, before = frozenset(sent_back), self.leaders
-        self.leaders = _find_equal_arrays(model, model, self._sent_back, _find_copy_marks)
-        unmatched = [name for name in model if name not in self.leaders]
-        if is_first and any(map(_find_copy_marks, model)):
-            copies = _find_equal_arrays(model, unmatched, self._sent_back, lambda name: None)
-            for name, original in list(copies.items())[:1]:
-                logger.warning(
-                    "%r equals %r, but a name marks a copy, so it keeps its values. If that is right, pass tied={} or "
-                    "your other ties. If it is the same array, pass tied=%r",
-                    *(name, original, self.leaders | copies),
-                )
-        if new := [(name, leader) for name, leader in self.leaders.items() if name not in before]:
-            more = f" ({len(new) - 1} more arrays are alike)" if len(new) > 1 else ""
-            logger.warning(
-                "no client sends back %r, and it equals %r, so it is treated as the same array and gets its values%s. "
-                "If that is right, pass tied=%r. If it is a frozen copy, pass tied={}",
-                *(*new[0], more, self.leaders),  # all of them, because the option ends the guessing
+        equal = find_tied_arrays(
+            [name for name in model if name in unreturned and name not in self.leaders],
+            [name for name in model if name in returned],
+            lambda name: (_get_shape_and_dtype(model, name), _find_copy_marks(name)),
+            lambda name: model[name].numpy(),
+        )
+        for name, twin in equal.items():
+            raise SpecError(
+                f"clients do not send back {name!r}, which equals {twin!r}: pass tied={{}} if it is a frozen copy, or "
+                f"tied={self.leaders | equal!r} if it is the same array"
             )
+        self._sent_back = frozenset(returned)
 
     def copy_to_tied_names(self, model: ArrayRecord) -> ArrayRecord:
         """Return the model with the same array under both names of each tie."""
         if not self.leaders:
             return model
         return ArrayRecord({name: model.get(self.leaders.get(name, name), array) for name, array in model.items()})
-
-
-def _find_equal_arrays(
-    model: ArrayRecord, names: Iterable[str], sent_back: Collection[str], get_marks: Callable[[str], Hashable]
-) -> dict[str, str]:
-    """Return name -> equal array that is sent back and has the same marks, for the names that are not sent back."""
-    return find_equal(
-        [name for name in names if name not in sent_back],
-        [name for name in model if name in sent_back],
-        lambda name: (_get_shape_and_dtype(model, name), get_marks(name)),
-        lambda name: model[name].numpy(),
-    )
 
 
 def _find_copy_marks(name: str) -> frozenset[str]:

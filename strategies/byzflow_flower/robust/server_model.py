@@ -50,6 +50,7 @@ class ServerModel:
         self._attached = frozenset(name for name in self.record if names and name not in names)
         if self._constants is None:
             self.ties.check_against_model(self.record)
+            self.ties.check_unreturned_arrays(self.record, self.record.keys() - part.keys(), part.keys())
             if examples := ", ".join(sorted(self.sent.constants)[:3]):
                 logger.warning(
                     "configure_train: arrays with Inf, such as %s, are constant: nothing trains them", examples
@@ -69,9 +70,9 @@ class ServerModel:
         return replace(self.sent, arrays=arrays)
 
     def match_returned_arrays(self, replies: Sequence[Reply], f: int) -> None:
-        """Find ties, and arrays that are only for the clients, by the names that clients send back.
+        """Find arrays that are only for the clients, by the names that clients send back, and refuse a possible tie.
 
-        A name counts if more than f clients send it, so that no malicious ones can untie an array.
+        An array counts as returned, or as left out, if more than f clients agree. So malicious ones end no run.
         """
         senders = Counter(name for reply in replies for name in reply.arrays)
         # A strategy may attach arrays to the model, as FedPer does with a head. It does not expect them back.
@@ -79,7 +80,8 @@ class ServerModel:
         self.record = ArrayRecord({name: array for name, array in self.record.items() if name not in unexpected})
         if not (sent_back := {name for name, count in senders.items() if count > f}):
             return
-        self.ties.guess_from_equal_arrays(self.record, sent_back)
+        left_out = {name for name in self.record if name not in sent_back and len(replies) - senders[name] > f}
+        self.ties.check_unreturned_arrays(self.record, left_out, sent_back)
         untouched = [
             name
             for name in self.sent.arrays
