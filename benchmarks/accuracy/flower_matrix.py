@@ -74,7 +74,9 @@ def _server_fixed(strategy: Strategy) -> Strategy:
 
 
 def _server_adaptive(strategy: Strategy) -> Strategy:
-    return DifferentialPrivacyServerSideAdaptiveClipping(strategy, 1e-9, CLIENTS, initial_clipping_norm=NORM)
+    return DifferentialPrivacyServerSideAdaptiveClipping(
+        strategy, 0.0, CLIENTS, NORM, clipped_count_stddev=CLIENTS / 20
+    )
 
 
 def _client_fixed(strategy: Strategy) -> Strategy:
@@ -82,7 +84,9 @@ def _client_fixed(strategy: Strategy) -> Strategy:
 
 
 def _client_adaptive(strategy: Strategy) -> Strategy:
-    return DifferentialPrivacyClientSideAdaptiveClipping(strategy, 1e-9, CLIENTS, initial_clipping_norm=NORM)
+    return DifferentialPrivacyClientSideAdaptiveClipping(
+        strategy, 0.0, CLIENTS, NORM, clipped_count_stddev=CLIENTS / 20
+    )
 
 
 def _fedavg() -> Strategy:

@@ -210,7 +210,7 @@ def wrap_with_server_noise(strategy):
             SpecError,
             "ClientLoss .* privacy",
         ),
-        (lambda: wrap_with_server_noise(make_robust_with_client_loss()), SpecError, "ClientLoss .* privacy"),
+        (lambda: wrap_with_server_noise(make_robust_with_client_loss()), SpecError, "privacy guarantee"),
         (lambda: Robust(FedAvg(), "loss_selection", server_loss=ClientLoss([5])), SpecError, "use 'auto'"),
         (lambda: legacy.Robust(OlderFedAvg(), "auto", f=1, server_loss=ClientLoss([5])), ArgumentError, "Message API"),
         (lambda: byzflow.RobustServer(f=1, server_loss=ClientLoss([5])), ArgumentError, "got ClientLoss"),

@@ -211,7 +211,7 @@ def test_an_invalid_grace_is_refused(grace):
 
 def test_it_is_refused_where_it_cannot_be_honoured():
     with pytest.raises(SpecError, match=r"grace.*privacy"):
-        Robust(DifferentialPrivacyClientSideFixedClipping(FedAvg(), 1.0, 1.0, 5), "auto", f=1, grace=1)
+        Robust(DifferentialPrivacyClientSideFixedClipping(FedAvg(), 1.0, 1.0, 5), "auto", grace=1)
     with pytest.raises(SpecError, match=r"grace.*f is 0"):
         Robust(FedAvg(), "mean", grace=1)
     with pytest.raises(SpecError, match=r"grace.*round_timeout"):

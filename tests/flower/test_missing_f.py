@@ -2,10 +2,10 @@
 
 import pytest
 import torch
-from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
+from flwr.serverapp.strategy import FedAvg
 
 import byzflow
-from byzflow.errors import SpecError, TooFewClients
+from byzflow.errors import TooFewClients
 from byzflow_flower import Robust
 from tests.flower.federation import make_grid, run_strategy
 
@@ -46,8 +46,3 @@ def test_an_aggregator_that_cannot_tolerate_a_fifth_takes_the_largest_f_and_warn
 def test_too_few_clients_for_any_f_end_the_run_before_training():
     with pytest.raises(TooFewClients, match=r"krum\(f=1\) needs 5"):
         run_strategy(Robust(FedAvg(), "krum"), make_grid(4), 1)
-
-
-def test_noise_at_the_server_still_needs_f():
-    with pytest.raises(SpecError, match="give f"):
-        Robust(DifferentialPrivacyServerSideFixedClipping(FedAvg(), 1.0, 1.0, 10), "krum")

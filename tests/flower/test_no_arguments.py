@@ -8,10 +8,10 @@ import pytest
 import torch
 from flwr.common import GetParametersRes, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import strategy as older
-from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
+from flwr.serverapp.strategy import FedAvg
 
 import byzflow
-from byzflow.errors import ByzflowError, SpecError
+from byzflow.errors import ByzflowError
 from byzflow_flower import ClientLoss, Robust, legacy
 from tests.flower.federation import make_client, make_grid, make_reply, measure_target_distance, run_strategy, to_numpy
 from tests.flower.logs import list_warnings
@@ -54,11 +54,6 @@ def test_a_small_sample_gets_its_largest_minority_and_a_warning(caplog):
 def test_two_clients_are_refused():
     with pytest.raises(ByzflowError, match="3"):
         run_strategy(Robust(FedAvg()), make_grid(2))
-
-
-def test_differential_privacy_still_needs_f():
-    with pytest.raises(SpecError, match=r"\bf\b"):
-        Robust(DifferentialPrivacyServerSideFixedClipping(FedAvg(), 1.0, 1.0, 7))
 
 
 def test_a_resumed_server_keeps_its_f_for_fewer_senders(caplog):

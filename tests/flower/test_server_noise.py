@@ -1,4 +1,4 @@
-"""With `Robust`, an epsilon that Flower prints is true. All other uses of its wrappers are refused or warned of."""
+"""With `Robust`, the guarantee of Flower's noise holds. All other uses of its wrappers are refused."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from tests.flower.private_strategies import (
 from tests.flower.unreliable_grids import train_until_interrupted
 from tests.tiers import weekly_case
 
-NO_GUARANTEE_WARNING = "Flower's privacy guarantee does not hold"
+NO_GUARANTEE = "Flower's privacy guarantee does not hold"
 CLIPPING_SIDES = (*FIXED_CLIPPING_SIDES, "ServerSideAdaptive", "ClientSideAdaptive")
 
 
@@ -70,7 +70,7 @@ def test_on_the_hard_input_one_client_moves_the_model_by_its_share(side, caplog)
     assert whole["w"] == pytest.approx(0.9 * 8 / DP_CLIENTS + noise["w"], abs=1e-6)
     assert re.search(r"noise covers.*model alone", caplog.text)
     assert "malicious client moves" in caplog.text
-    assert NO_GUARANTEE_WARNING not in caplog.text
+    assert NO_GUARANTEE not in caplog.text
 
 
 @pytest.mark.medium
@@ -99,27 +99,24 @@ def test_the_noise_has_the_counted_size_and_no_seed_repeats_it(side):
 
 
 @pytest.mark.medium
-def test_the_hard_input_breaks_the_guarantee_with_the_default_aggregator():
-    def run_round_with_default_aggregator(answers):
-        return run_round_with_fixed_noise(
-            Robust(wrap_with_dp_clipping("ServerSideFixed", FedAvg(fraction_evaluate=0.0)), f=4), answers, ZERO_MODEL
-        )
+@pytest.mark.parametrize("side", FIXED_CLIPPING_SIDES)
+@pytest.mark.parametrize("declared", [DP_CLIENTS, 10, 40])
+def test_without_an_accountant_one_client_moves_the_model_by_its_share(side, declared):
+    """Flower's wrapper then accepts any number of clients."""
 
-    assert (
-        max(
-            measure_l2_distance(
-                run_round_with_default_aggregator(WORST_CASE_REPLIES),
-                run_round_with_default_aggregator([*WORST_CASE_REPLIES[:i], ZERO_MODEL, *WORST_CASE_REPLIES[i + 1 :]]),
-            )
-            for i in (0, DP_CLIENTS - 1)
-        )
-        > 2 / DP_CLIENTS
-    )
+    def run_round(first):
+        strategy = Robust(wrap_with_dp_clipping(side, FedAvg(fraction_evaluate=0.0), declared), "auto")
+        return run_round_with_fixed_noise(strategy, [first, *WORST_CASE_REPLIES[1:]], ZERO_MODEL)
+
+    share = 1 / max(declared, DP_CLIENTS)
+    for neighbour in (ZERO_MODEL, None):
+        distance = measure_l2_distance(run_round({"w": np.float32([1e6])}), run_round(neighbour))
+        assert distance == pytest.approx(share, rel=1e-4)
 
 
 NON_PRIVATE_OPTIONS = [
-    {"f": 2},
-    {"f": 0},
+    {"aggregator": "mean"},
+    {"aggregator": "krum", "f": 2},
     {"aggregator": "median"},
     {"aggregator": "clipping(c=2.0) | mean"},
     {"aggregator": "clipping(c=1.0) | median"},
@@ -144,7 +141,7 @@ def test_an_accountant_with_another_aggregator_is_refused(options):
         OuterStrategy(make_dp_strategy_with_accountant()),
     ):
         with pytest.raises(
-            SpecError, match=rf"{NO_GUARANTEE_WARNING} with .*'clipping\(c=1.0\) \| mean' alone, or .* at the sites"
+            SpecError, match=rf"{NO_GUARANTEE} with .*'clipping\(c=1.0\) \| mean' alone, or .* at the sites"
         ):
             Robust(strategy, **options)
 
@@ -153,36 +150,30 @@ def test_an_accountant_with_another_aggregator_is_refused(options):
 def test_a_clipping_norm_that_changes_later_is_refused():
     robust = Robust(make_dp_strategy_with_accountant(), PRIVATE_AGGREGATOR)
     robust.clipping_norm = 0.1
-    with pytest.raises(SpecError, match=NO_GUARANTEE_WARNING):
+    with pytest.raises(SpecError, match=NO_GUARANTEE):
         run_round_with_fixed_noise(robust, WORST_CASE_REPLIES, ZERO_MODEL)
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("options", [{"f": 2}, {"f": 0}, {"aggregator": PRIVATE_AGGREGATOR}], ids=str)
 @pytest.mark.parametrize("side", CLIPPING_SIDES)
 @pytest.mark.parametrize("api", [newer, older], ids=["newer", "older"])
-def test_without_an_accountant_each_wrapper_and_order_is_warned_of(api, side, options, caplog):
+def test_each_wrapper_and_order_that_would_break_the_guarantee_is_refused(api, side):
     robust = Robust if api is newer else legacy.Robust
-    robust(wrap_with_dp_clipping(side, api.FedAvg(), api=api), **options)
-    assert caplog.text.count(NO_GUARANTEE_WARNING) == 1
-
-    def fit_with_norm_bit(arrays, config, client):
-        return comparison.fit_client(arrays, config, client)[0], 10, {"norm_bit": 1}
-
-    comparison.run_app(
-        comparison.StrategyAndClients(
-            lambda: wrap_with_dp_clipping(side, robust(api.FedAvg(), **options), CLIENTS, api=api), fit_with_norm_bit
-        ),
-        2,
-    )
-    assert caplog.text.count(NO_GUARANTEE_WARNING) == 2
-    assert f"{NO_GUARANTEE_WARNING} with Robust inside DifferentialPrivacy{side}" in caplog.text
+    choices = [{"aggregator": "mean"}, {"aggregator": "median", "f": 2}, {"aggregator": "krum"}]
+    if api is older or side not in FIXED_CLIPPING_SIDES:
+        choices += [{}, {"aggregator": "auto", "f": 2}, {"aggregator": PRIVATE_AGGREGATOR}]
+    for options in choices:
+        with pytest.raises(SpecError, match=NO_GUARANTEE):
+            robust(wrap_with_dp_clipping(side, api.FedAvg(), api=api), **options)
+    app = comparison.StrategyAndClients(lambda: wrap_with_dp_clipping(side, robust(api.FedAvg()), CLIENTS, api=api))
+    with pytest.raises(SpecError, match=f"{NO_GUARANTEE} with Robust inside DifferentialPrivacy{side}"):
+        comparison.run_app(app, 1)
 
 
 def test_a_wrapper_without_noise_promises_nothing(caplog):
     Robust(wrap_with_dp_clipping("ServerSideFixed", FedAvg(), noise=0.0), f=1)
     run_strategy(wrap_with_dp_clipping("ServerSideFixed", Robust(FedAvg(), f=1), CLIENTS, noise=0.0), make_grid(), 1)
-    assert NO_GUARANTEE_WARNING not in caplog.text
+    assert NO_GUARANTEE not in caplog.text
 
 
 @needs_accountant
@@ -298,7 +289,7 @@ def test_a_resumed_run_has_the_epsilon_of_one_that_never_stopped(tmp_path, caplo
     run_strategy(resumed, make_grid(), 5)
     assert resumed.privacy_spent() == whole.privacy_spent()
     assert whole.privacy_spent().num_releases == 5
-    assert NO_GUARANTEE_WARNING not in caplog.text
+    assert NO_GUARANTEE not in caplog.text
     assert "no checkpoint holds" not in caplog.text
 
 

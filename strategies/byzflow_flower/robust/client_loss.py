@@ -24,7 +24,7 @@ from byzflow.verdicts.rounds import MAX_NAMES, name_node
 from byzflow_flower.audit.names import insert_names
 from byzflow_flower.robust.claims import as_float
 from byzflow_flower.robust.options import parse_node_ids
-from byzflow_flower.robust.privacy import VALIDATORS_SEE_UPDATES, find_privacy_wrappers
+from byzflow_flower.robust.privacy import VALIDATORS_SEE_UPDATES, find_noisy_wrappers
 from byzflow_flower.robust.replies import describe_error
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.waiting import DEPLOYMENT_SECONDS, wait_for_validators
@@ -79,7 +79,7 @@ def prepare_server_loss(server_loss: Any, strategy: object, has_pool: bool) -> A
     """Return the argument of `Robust` as a function. Raises SpecError if that would undo the strategy's privacy."""
     if not isinstance(server_loss, ClientLoss):
         return server_loss
-    if any(wrapper.noise_multiplier for wrapper in find_privacy_wrappers(strategy)):
+    if find_noisy_wrappers(strategy):
         raise SpecError(VALIDATORS_SEE_UPDATES)
     if has_pool:
         raise SpecError("the clients of a ClientLoss compute its losses, so a pool has no work: remove pool")

@@ -1,7 +1,7 @@
-"""Flower's wrappers for differential privacy: the one combination whose epsilon is true, and warnings for all others.
+"""Flower's wrappers for differential privacy: the one combination whose guarantee holds. All others are refused.
 
 Flower's noise is made for a mean that one of n clients moves by at most the clipping norm / n. Only "clipping | mean"
-with a fixed divisor is such a mean. Flower counts epsilon. The noise comes from the system's generator, because
+with a fixed divisor is such a mean. The noise comes from the system's generator, because
 Flower would take NumPy's, which is not cryptographic and which any code of the app may seed.
 """
 
@@ -32,11 +32,6 @@ from byzflow_flower.robust.wrapping import list_nested_strategies
 
 logger = getLogger("flwr")  # Flower's own
 DOES_NOT_HOLD = "Flower's privacy guarantee does not hold"
-NOISE_NEEDS_F = (
-    "with differential privacy, Robust does not choose f, because the noise is made for a mean of all clients: give f "
-    "with 'auto', or keep the guarantee with Robust(wrapper, 'auto') around a wrapper with an accountant, and without "
-    "server_loss"
-)
 VALIDATORS_SEE_UPDATES = (
     "ClientLoss sends models without noise, from which a validator can compute other clients' updates: remove it, or "
     "the server-side differential privacy"
@@ -53,27 +48,33 @@ def find_privacy_wrappers(strategy: object) -> list[Any]:
     return [inner for inner in list_nested_strategies(strategy) if is_privacy_wrapper(inner)]
 
 
+def find_noisy_wrappers(strategy: object) -> list[Any]:
+    return [wrapper for wrapper in find_privacy_wrappers(strategy) if wrapper.noise_multiplier]
+
+
 @dataclass(frozen=True)
 class ServerNoise:
-    """A wrapper with fixed clipping and an accountant, whose guarantee `Robust` keeps true."""
+    """A wrapper of the Message API with fixed clipping, whose guarantee `Robust` keeps true."""
 
     wrapper: Any
 
     @property
     def clients(self) -> int:
-        """The divisor of each round's sum."""
+        """The number of clients for which the noise is made."""
         return int(self.wrapper.num_sampled_clients)
 
     def check_aggregator(self, operator: byzflow.Operator, options: Sequence[str] = ()) -> None:
         """Raise SpecError unless the aggregator is the proven one. `options` are settings that would change it."""
+        if not _can_keep_guarantee(self.wrapper):
+            raise SpecError(describe_false_guarantee(self.wrapper, operator))
         if options or operator.parts != byzflow.parse(_format_proven_aggregator(self.wrapper)).parts:
             raise SpecError(
                 f"{DOES_NOT_HOLD} with {' and '.join(options) or operator}: {_describe_remedies(self.wrapper)}"
             )
 
-    def divide_by_sampled(self, step: Aggregation, num_replies: int) -> Aggregation:
+    def divide_by_sampled(self, step: Aggregation, num_replies: int, num_sampled: int) -> Aggregation:
         """Return the mean of these replies as a mean of all sampled clients, in which the others count as zero."""
-        share = (num_replies - len(step.rejected)) / self.clients
+        share = (num_replies - len(step.rejected)) / max(self.clients, num_sampled)
         update = {name: np.asarray(values * share, values.dtype) for name, values in step.value.items()}
         return replace(step, value=update, weights=None if step.weights is None else step.weights * share)
 
@@ -98,17 +99,23 @@ class ServerNoise:
         logger.info("aggregate_train: central DP noise with %.4f stdev added, from the system's generator", deviation)
         return noisy
 
-    def dump_accountant(self) -> str:
-        return json.dumps(self.wrapper.accountant.state_dict())
+    @property
+    def _accountant(self) -> Any:
+        return getattr(self.wrapper, "accountant", None)
+
+    def dump_accountant(self) -> str | None:
+        return None if self._accountant is None else json.dumps(self._accountant.state_dict())
 
     def restore_accountant(self, state: str | None, file: object) -> None:
         """Give the accountant the state of a checkpoint. Raises CheckpointError if it has none, or another one's."""
+        if self._accountant is None:
+            return
         if not state:
             raise CheckpointError(
                 f"{file} holds no privacy accountant, so the epsilon of its rounds is unknown: use another folder"
             )
         try:
-            self.wrapper.accountant.load_state_dict(json.loads(state))
+            self._accountant.load_state_dict(json.loads(state))
         except ValueError as error:
             raise CheckpointError(
                 f"{file} holds another privacy accountant ({error}): use its PrivacyConfig, or another folder"
@@ -125,14 +132,16 @@ def draw_system_normals(count: int) -> NDArray[np.float64]:
 
 
 def choose_private_aggregator(strategy: object, aggregator: Any, has_f: bool) -> Any:
-    """Return the aggregator of `Robust`. Around a wrapper with an accountant, "auto" is the chain that keeps epsilon.
+    """Return the aggregator of `Robust`. Around a wrapper with noise, "auto" is the chain that keeps its guarantee.
 
     Raises SpecError if f is given then, because that chain has none.
     """
-    counted = [inner for inner in find_privacy_wrappers(strategy) if getattr(inner, "accountant", None) is not None]
-    if not counted or not names_auto(aggregator):
+    noisy = find_noisy_wrappers(strategy)
+    if not noisy or not names_auto(aggregator):
         return aggregator
-    chain = _format_proven_aggregator(counted[0])
+    if not _can_keep_guarantee(noisy[0]):
+        raise SpecError(describe_false_guarantee(noisy[0], aggregator))
+    chain = _format_proven_aggregator(noisy[0])
     if has_f:
         raise SpecError(
             f"with noise at the server, auto selects {chain!r}, the only chain with a valid epsilon. It limits each "
@@ -143,48 +152,34 @@ def choose_private_aggregator(strategy: object, aggregator: Any, has_f: bool) ->
 
 
 def find_server_noise(strategy: object, operator: byzflow.Operator, options: Sequence[str]) -> ServerNoise | None:
-    """Return the wrapper in a strategy whose guarantee holds, or None. Warn of each other one that adds noise.
+    """Return the wrapper in a strategy that adds noise, or None. Raises SpecError if its guarantee would not hold.
 
-    `options` are the settings of `Robust` under which no guarantee holds. Raises SpecError if an accountant would print
-    a false epsilon.
+    `options` are the settings of `Robust` under which no guarantee holds.
     """
     noise = None
-    for wrapper in find_privacy_wrappers(strategy):
-        if getattr(wrapper, "accountant", None) is not None:
-            noise = ServerNoise(wrapper)
-            noise.check_aggregator(operator, options)
-            logger.info(
-                "The noise covers the model alone: metrics, the log and the audit reveal facts about single clients"
-            )
-            logger.info(
-                "Each malicious client moves a step by up to %g / %d",
-                *(wrapper.clipping_norm, noise.clients),
-            )
-        elif wrapper.noise_multiplier:
-            logger.warning("%s", describe_false_guarantee(wrapper, operator))
+    for wrapper in find_noisy_wrappers(strategy):
+        noise = ServerNoise(wrapper)
+        noise.check_aggregator(operator, options)
+        logger.info(
+            "The noise covers the model alone: metrics, the log and the audit reveal facts about single clients"
+        )
+        logger.info("Each malicious client moves a step by up to %g / %d", wrapper.clipping_norm, noise.clients)
     return noise
 
 
-def describe_false_guarantee(wrapper: Any, operator: byzflow.Operator) -> str:
-    return f"{DOES_NOT_HOLD} with {operator} around {type(wrapper).__name__}: {_describe_remedies(wrapper)}"
+def describe_false_guarantee(wrapper: Any, aggregator: object) -> str:
+    return f"{DOES_NOT_HOLD} with {aggregator} around {type(wrapper).__name__}: {_describe_remedies(wrapper)}"
 
 
-def warn_of_outer_wrapper(strategy: object, refusal: str = "") -> None:
-    """Warn if a wrapper with noise is among the callers, and is not inside `strategy`. Or raise a `refusal`."""
-    inner = [
-        vars(wrapper) for wrapper in find_privacy_wrappers(strategy)
-    ]  # a loop runs on another object with the same state
+def refuse_outer_wrapper(strategy: object) -> None:
+    """Raise SpecError if a wrapper with noise is among the callers, and is not inside `strategy`."""
+    inner = [vars(wrapper) for wrapper in find_privacy_wrappers(strategy)]  # a loop runs on a view with this state
     frame = inspect.currentframe()
     while frame := frame and frame.f_back:
         caller: Any = frame.f_locals.get("self") if "self" in frame.f_code.co_varnames else None
         if is_privacy_wrapper(caller) and caller.noise_multiplier and not any(vars(caller) is state for state in inner):
-            if refusal:
-                raise SpecError(refusal)
-            name = type(caller).__name__
-            logger.warning(
-                "%s with Robust inside %s: put Robust outside, and %s", DOES_NOT_HOLD, name, _describe_remedies(caller)
-            )
-            return
+            problem = f"{DOES_NOT_HOLD} with Robust inside {type(caller).__name__}"
+            raise SpecError(f"{problem}: put Robust outside, and {_describe_remedies(caller)}")
 
 
 @contextmanager
@@ -204,13 +199,18 @@ def allow_zero_step(wrappers: Sequence[Any]) -> Iterator[None]:
             wrapper.clipping_norm = float(wrapper.clipping_norm)
 
 
+def _can_keep_guarantee(wrapper: Any) -> bool:
+    """Adaptive clipping needs each client's own norm, and the older API cannot be given replies of missing clients."""
+    bases = type(wrapper).__mro__
+    return any(base.__module__.startswith("flwr.serverapp.") and "FixedClipping" in base.__name__ for base in bases)
+
+
 def _format_proven_aggregator(wrapper: Any) -> str:
-    norm = wrapper.clipping_norm if hasattr(wrapper, "clipping_norm") else wrapper.clip_norm  # as in DPFedAvgFixed
-    return f"clipping(c={float(norm)}) | mean"
+    return f"clipping(c={float(wrapper.clipping_norm)}) | mean"
 
 
 def _describe_remedies(wrapper: Any) -> str:
-    aggregator = f"{_format_proven_aggregator(wrapper)!r} alone"
-    if getattr(wrapper, "accountant", None) is None:
-        aggregator = f"fixed clipping of flwr.serverapp with an accountant, and {aggregator}"
-    return f"use {aggregator}, or add the noise at the sites with Opacus"
+    remedy = "fixed clipping of flwr.serverapp inside Robust(wrapper)"
+    if _can_keep_guarantee(wrapper):
+        remedy = f"{_format_proven_aggregator(wrapper)!r} alone"
+    return f"use {remedy}, or add the noise at the sites with Opacus"
