@@ -107,7 +107,7 @@ def _summarize_run(rounds: Sequence[Mapping[str, Any]], malicious: int) -> str:
     sizes = f"{len(nodes)} nodes{f', {malicious} of them malicious' if malicious else ''}, {len(rounds)} rounds"
     figures = ", ".join(f"{name} {value:.4g}" for name, value in drop_recalls(last).items() if value is not None)
     if any(record.get("from_sites") for record in rounds):
-        figures += " (medians of the sites)" * bool(figures)
+        figures += " (over the sites)" * bool(figures)
     return f"{sizes}. In the end: {figures}." if figures else f"{sizes}."
 
 

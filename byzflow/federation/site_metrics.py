@@ -6,11 +6,11 @@ A site in another process only claims its metrics. Their size and range are chec
 from __future__ import annotations
 
 import math
-from collections import defaultdict
 from collections.abc import Collection, Mapping
-from statistics import fmean, median
+from statistics import fmean
 from typing import Any
 
+from byzflow.aggregation.reported_scores import cap_counts, compute_clipped_mean
 from byzflow.common.metric_names import compute_sort_key, is_unit_interval_metric
 from byzflow.peers.network.messages import NodeId
 
@@ -82,21 +82,26 @@ class SiteInbox:
         return {node: metrics for node, metrics in sites.items() if metrics}
 
 
-def median_over_sites(sites: SiteMetrics, f: int) -> dict[str, float]:
-    """Return the median of each metric that 2f + 1 sites report. So it lies between the values of honest sites."""
-    values = defaultdict[str, list[float]](list)
-    for metrics in sites.values():
-        for name, value in metrics.items():
-            values[name].append(value)
-    return {name: median(claims) for name, claims in values.items() if name != SAMPLES and len(claims) > 2 * f}
+def summarize_sites(sites: SiteMetrics, f: int) -> dict[str, float]:
+    """Return the clipped mean of each metric that 2f + 1 sites report. So it lies between the values of honest sites.
+
+    The sites weigh as their capped numbers of test samples.
+    """
+    summary = {}
+    for name in dict.fromkeys(name for metrics in sites.values() for name in metrics if name != SAMPLES):
+        reports = [metrics for metrics in sites.values() if name in metrics]
+        if len(reports) > 2 * f:
+            counts = cap_counts([max(metrics.get(SAMPLES, 1), 1) for metrics in reports], f)
+            summary[name] = compute_clipped_mean([[metrics[name]] for metrics in reports], counts, f).item()
+    return summary
 
 
 def compute_robust_gain(sites: SiteMetrics, best: SiteMetrics, name: str, f: int) -> float | None:
     """Return how much better a metric is at the sites than in the best round; None if at most 2f sites have both.
 
     Each site is compared with itself. The f largest and f smallest gains are dropped, and the result is the mean of the
-    rest. So f sites can neither accept a round that helps no honest site, nor reject one that helps them all. Medians
-    of two rounds would allow both, as far as honest sites differ from each other.
+    rest. So f sites can neither accept a round that helps no honest site, nor reject one that helps them all. The
+    summaries of two rounds would allow both, as far as honest sites differ from each other.
     """
     now, before = _compute_merits(sites, name), _compute_merits(best, name)
     gains = sorted(now[node] - before[node] for node in now.keys() & before.keys())

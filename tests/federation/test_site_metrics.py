@@ -22,7 +22,7 @@ from byzflow.federation.site_metrics import (
     SiteInbox,
     compute_robust_gain,
     encode_metrics,
-    median_over_sites,
+    summarize_sites,
 )
 from byzflow.peers.network.messages import SERVER
 from tests.federation.remote_runs import free_port, make_deployment_from_settings, make_star_settings
@@ -61,7 +61,15 @@ def test_a_silent_site_is_awaited_once_and_a_claim_counts_for_its_round_alone():
     assert inbox.take(2, [0, 1, 2]) == {}
 
 
-def test_f_sites_decide_neither_the_median_nor_the_best_round():
+def test_the_summary_weighs_sites_by_their_capped_test_samples():
+    claims = [(220, 0.5), (190, 0.5), (30, 0.9), (30, 0.9), (30, 0.9)]
+    sites = {node: {"samples": samples, "accuracy": accuracy} for node, (samples, accuracy) in enumerate(claims)}
+    assert summarize_sites(sites, 1) == {"accuracy": pytest.approx((410 * 0.5 + 90 * 0.9) / 500)}
+    sites[4] = {"samples": 1e12, "accuracy": 1.0}
+    assert summarize_sites(sites, 1) == {"accuracy": pytest.approx((410 * 0.5 + 280 * 0.9) / 690)}
+
+
+def test_f_sites_decide_neither_the_summary_nor_the_best_round():
     rng = random.Random(0)
     for _ in range(500):
         f = rng.randint(0, 3)
@@ -71,10 +79,10 @@ def test_f_sites_decide_neither_the_median_nor_the_best_round():
         now = {node: {"auc": value + sign * rng.uniform(1e-4, 0.01)} for node, value in honest.items()}
         for node in range(10, 10 + f):
             best[node], now[node] = {"auc": float(sign > 0)}, {"auc": float(sign < 0)}
-        assert min(honest.values()) <= median_over_sites(best, f)["auc"] <= max(honest.values())
+        assert min(honest.values()) <= summarize_sites(best, f)["auc"] <= max(honest.values())
         assert sign * compute_robust_gain(now, best, "auc", f) > 0
     two = {0: {"loss": 1.0}, 1: {"loss": 0.0}}
-    assert (median_over_sites(two, 1), compute_robust_gain(two, two, "loss", 1)) == ({}, None)
+    assert (summarize_sites(two, 1), compute_robust_gain(two, two, "loss", 1)) == ({}, None)
     assert compute_robust_gain({0: {"loss": 0.5}}, two, "loss", 0) == 0.5
 
 
@@ -125,7 +133,7 @@ def test_a_server_without_test_data_has_the_metrics_of_its_sites():
     }
     assert outcome.metrics == last.metrics == north.metrics
     assert swapped.metrics["accuracy"] < 0.1 < 0.9 < north.metrics["accuracy"]
-    assert "medians of 4 sites" in last.line()
+    assert "over 4 sites" in last.line()
     assert any(line.startswith("site swapped reports: samples 40, accuracy 0") for line in lines)
     assert "site private reports no metrics" in lines
     assert [line.split(": ")[1] for line in warnings if "suspect" in line or "weight" in line] == ["swapped is suspect"]

@@ -24,7 +24,7 @@ from flwr.serverapp.strategy import FedAvg, Result
 import byzflow
 from byzflow.aggregation.kept_checkpoints import DISCARDED
 from byzflow.aggregation.state import load_state, save_state
-from byzflow.errors import ByzflowError, ModelError, TooFewClients
+from byzflow.errors import ByzflowError, ModelError, SpecError, TooFewClients
 from byzflow_flower import LocalGrid, Robust, legacy
 from byzflow_flower.robust.run_config import OPTIONS, describe_keys, read_options
 from tests.flower import differences, older_api
@@ -253,15 +253,6 @@ def test_other_keys_of_the_app_get_no_warning_and_no_key_of_robust_is_silently_i
 # Warnings
 
 
-@pytest.mark.parametrize(("wrapper", "inner"), [(Robust, FedAvg), (legacy.Robust, older.FedAvg)])
-def test_the_default_aggregator_recommends_auto_once(wrapper, inner, caplog):
-    wrapper(inner(), f=1)
-    assert len(list_warnings(caplog)) == 1
-    for aggregator, f in ((pop_logged_advice(caplog, 'aggregator to "(.*)"'), 1), ("arc | caf", 1), (None, 0)):
-        wrapper(inner(), aggregator, f=f)
-    assert list_warnings(caplog) == []
-
-
 def test_honest_settings_that_differ_get_no_warning(caplog):
     def find_largest_epsilon(contents, key):
         return MetricRecord({"epsilon": max(content["metrics"]["epsilon"] for content in contents)})
@@ -387,10 +378,12 @@ def test_the_advised_ties_keep_the_model_also_if_they_are_many(caplog):
         )
     )
     nodes = make_grid(3, dict.fromkeys(range(3), site))
-    guessed = run_strategy(Robust(FedAvg(), RULE, f=1), nodes, 1, model)
-    options = parse_keyword_arguments(pop_logged_advice(caplog, r"right, pass (.*)\. If"))
-    named = run_strategy(Robust(FedAvg(), RULE, f=1, **options), nodes, 1, model)
-    np.testing.assert_equal(to_numpy(named.arrays), to_numpy(guessed.arrays))
+    with pytest.raises(SpecError) as refusal:
+        run_strategy(Robust(FedAvg(), RULE, f=1), nodes, 1, model)
+    options = parse_keyword_arguments(re.findall("or (tied=.*) if", str(refusal.value))[0])
+    tied = to_numpy(run_strategy(Robust(FedAvg(), RULE, f=1, **options), nodes, 1, model).arrays)
+    assert (tied["layer.bias"] != copies["copy0"]).any()
+    np.testing.assert_equal([tied[name] for name in copies], [tied["layer.bias"]] * len(copies))
     assert list_warnings(caplog) == []
 
 
@@ -441,18 +434,16 @@ def test_unequal_sizes_are_mentioned_once_and_declaring_them_comes_nearer_to_fed
 
 
 @pytest.mark.medium
-@needs_accountant
 @pytest.mark.parametrize("is_outside", [True, False])
-def test_the_advice_on_a_privacy_wrapper_leads_to_a_reported_epsilon(is_outside, caplog):
-    if is_outside:
-        Robust(wrap_with_dp_clipping("ServerSideFixed", FedAvg(), 7), RULE, f=1)
-    else:
-        run_strategy(wrap_with_dp_clipping("ServerSideFixed", Robust(FedAvg(), RULE, f=1), 7), make_grid(), 1)
-    strategy = Robust(
-        make_dp_strategy_with_accountant(n=7), pop_logged_advice(caplog, "with an accountant, and '(.*)' alone")
-    )
-    run_strategy(strategy, make_grid(), 2)
-    assert (strategy.privacy_spent().num_releases, list_warnings(caplog)) == (2, [])
+def test_the_advice_on_a_privacy_wrapper_leads_to_a_quiet_run(is_outside, caplog):
+    def wrap(inner):
+        return wrap_with_dp_clipping("ServerSideFixed", inner, 7)
+
+    with pytest.raises(SpecError) as refusal:
+        run_strategy(Robust(wrap(FedAvg()), "median") if is_outside else wrap(Robust(FedAvg())), make_grid(), 1)
+    (aggregator,) = re.findall("use '(.*)' alone", str(refusal.value))
+    run_strategy(Robust(wrap(FedAvg()), aggregator), make_grid(), 2)
+    assert list_warnings(caplog) == []
 
 
 def test_a_custom_loop_is_protected_once_it_calls_the_named_method(caplog):

@@ -60,9 +60,9 @@ def make_scoring_grid(errors):
 
 @pytest.mark.parametrize(
     ("first", "mode", "score", "lines"),
-    [(1.0, "capped", 2, 1), (2.0, "capped", 2, 1), (1.0, "mean", 1.2, 0)],
+    [(1.0, "capped", 2, 1), (2.0, "capped", 2, 0), (1.0, "mean", 1.2, 0)],
 )
-def test_the_log_says_once_that_a_score_is_a_median(first, mode, score, lines, caplog):
+def test_the_log_says_once_that_clipping_has_moved_a_score(first, mode, score, lines, caplog):
     caplog.set_level(logging.INFO, "flwr")
     result = run_strategy(Robust(FedAvg(), function_metrics=mode), make_scoring_grid([first, 2.0, 2.0]), 2)
     for metrics in result.train_metrics_clientapp, result.evaluate_metrics_clientapp:

@@ -5,9 +5,8 @@ from math import inf, nan
 import numpy as np
 import pytest
 
-from byzflow_flower.robust import first_model
 from byzflow_flower.robust.claim_guard import ClaimGuard
-from byzflow_flower.robust.claims import compute_median_metrics, protect_claims
+from byzflow_flower.robust.claims import compute_mean_metrics, protect_claims
 from byzflow_flower.robust.timeouts import TimeoutCounts
 
 
@@ -18,10 +17,10 @@ def make_claims(values, clients=0):
 
 @pytest.mark.parametrize(
     ("reporters", "clients", "f", "is_reported"),
-    [(4, 20, 2, False), (5, 20, 2, True), (3, 6, 2, False), (3, 5, 2, True), (5, 10, 0, False), (6, 10, 0, True)],
+    [(4, 20, 2, False), (5, 20, 2, True), (3, 6, 2, False), (3, 5, 2, True), (1, 10, 0, True)],
 )
 def test_a_metric_is_reported_if_most_clients_or_more_than_2f_send_it(reporters, clients, f, is_reported):
-    assert bool(compute_median_metrics(make_claims([1.0] * reporters, clients), f)) == is_reported
+    assert bool(compute_mean_metrics(make_claims([1.0] * reporters, clients), [1] * clients, f)) == is_reported
 
 
 @pytest.mark.parametrize(
@@ -123,15 +122,6 @@ def test_a_count_shrinks_with_its_examples_if_it_has_grown_with_them(count, expe
 def test_a_client_is_named_for_over_ten_times_the_values_of_a_majority(values, f, named):
     _, warnings = cap_claims([10] * len(values), f, values)
     assert [node for node, _ in warnings] == named
-
-
-@pytest.mark.parametrize(
-    ("scale", "size", "is_typical"),
-    [(9, 30, True), (9.1, 30, False), (1, 30, True), (0.9, 30, False), (99, 29, True), (nan, 29, False)],
-)
-def test_a_first_model_may_have_three_times_the_usual_scale(scale, size, is_typical):
-    models = [{("0", (size,)): np.array([value, 1.0])} for value in (scale, 3, 3)]
-    assert (first_model._find_typical(models) == 0) == is_typical
 
 
 @pytest.mark.parametrize(

@@ -164,11 +164,11 @@ def run_with_site_accuracies(accuracies=ACCURACIES, strategy=SiteMetricsFedAvg, 
     return run_app(app, 1, "median", **options)[0]
 
 
-@pytest.mark.parametrize("f", [0, 1, 3])
-def test_a_subclass_lists_its_sites_and_reports_the_median(f, caplog):
+@pytest.mark.parametrize(("f", "accuracy"), [(0, 4.61 / 7), (1, 4.89 / 7), (3, 0.82)])
+def test_a_subclass_lists_its_sites_and_reports_the_clipped_mean(f, accuracy, caplog):
     result = run_with_site_accuracies(f=f)
     assert result["state"]["table"] == [list(row) for row in enumerate(ACCURACIES)]
-    assert result["evaluate"]["accuracy"] == 0.82
+    assert result["evaluate"]["accuracy"] == pytest.approx(accuracy)
     assert 'strategy_metrics="clipped"' in caplog.text
 
 
@@ -259,25 +259,13 @@ def test_the_loss_of_the_older_api_stays_in_the_honest_range():
 
 
 @pytest.mark.sweep(quick=2)
-@pytest.mark.parametrize(("choice", "warnings"), [(None, 1), ("own", 0), ("median", 0)])
+@pytest.mark.parametrize("choice", [None, "own", "median"])
 @pytest.mark.parametrize("strategy", [FedAvg, older.FedAvg])
-def test_the_plain_mean_tells_once_that_it_reports_means(strategy, choice, warnings, caplog):
+def test_the_plain_mean_reports_means(strategy, choice):
     app = StrategyAndClients(strategy, evaluate=lambda arrays, config, i: (ACCURACIES[i], 10, {}))
     result = run_app(app, 2, "mean", strategy_metrics=choice)[0]["evaluate"]
     loss = result["loss"] if strategy is FedAvg else result[0]
     assert loss == pytest.approx(0.82 if choice == "median" else np.mean(ACCURACIES))
-    assert caplog.text.count('Pass strategy_metrics="own"') == warnings
-
-
-def test_the_plain_mean_is_silent_where_means_equal_medians(caplog):
-    run_app(
-        StrategyAndClients(
-            FedAvg, lambda arrays, c, i: (arrays, *HONEST_CLAIM), lambda arrays, config, i: (0.3, *HONEST_CLAIM)
-        ),
-        1,
-        "mean",
-    )
-    assert "strategy_metrics" not in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -270,9 +270,5 @@ def test_without_a_cap_the_plain_mean_ignores_claims_also_for_a_step_of_the_app(
         return trained, examples if client else 10**12, metrics
 
     app = StrategyAndClients(type("Own", (FedAvg,), {"aggregate_train": lambda *args: FedAvg.aggregate_train(*args)}))
-    assert (
-        comparison.list_differences(
-            run_app(app, 1, "mean"), run_app(replace(app, fit=fit_with_inflated_count), 1, "mean")
-        )
-        == []
-    )
+    honest, inflated = run_app(app, 1, "mean"), run_app(replace(app, fit=fit_with_inflated_count), 1, "mean")
+    assert comparison.list_differences(honest[0]["model"], inflated[0]["model"]) == []

@@ -21,7 +21,7 @@ from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.run_config import read_options
 from byzflow_flower.robust.sizes import NodeSizes, ReportedSizes, mention_unequal_sizes
 from byzflow_flower.robust.stored_metrics import MAX_HELD_ROUNDS, StoredMetrics
-from tests.flower.federation import make_client_with_metrics, make_grid, make_initial_model, run_strategy, to_record
+from tests.flower.federation import make_grid, make_initial_model, run_strategy, to_record
 from tests.flower.private_strategies import PRIVATE_AGGREGATOR, wrap_with_dp_clipping
 
 MEDIAN = {"aggregator": "median", "f": 1}
@@ -75,18 +75,18 @@ def test_client_loss_needs_nodes_a_metric_and_a_duration(change):
     ("options", "reason"),
     [
         ({"server_loss": ClientLoss([1]), "f": 1}, "without noise"),
-        ({"aggregator": "auto"}, "does not choose f"),
-        ({"aggregator": "vetted_mean", "server_loss": len}, "does not choose f"),
+        ({"server_loss": len}, "server_loss"),
+        ({"aggregator": "vetted_mean", "server_loss": len}, "server_loss"),
     ],
 )
-def test_noise_needs_a_given_f_and_no_validators(options, reason):
+def test_noise_allows_no_validation(options, reason):
     with pytest.raises(SpecError, match=reason):
         Robust(wrap_with_dp_clipping("ServerSideFixed", FedAvg()), **options)
 
 
 def test_a_checkpoint_without_an_accountant_does_not_resume_a_private_run():
     with pytest.raises(CheckpointError, match="no privacy accountant"):
-        ServerNoise(None).restore_accountant(None, "file")
+        ServerNoise(SimpleNamespace(accountant=object())).restore_accountant(None, "file")
 
 
 def test_arguments_of_another_kind_are_named():
@@ -296,19 +296,3 @@ def test_a_private_run_says_what_its_noise_does_not_cover(caplog):
     assert privacy.find_server_noise(wrapper, parse(PRIVATE_AGGREGATOR), ()).wrapper is wrapper
     assert "covers the model alone" in caplog.text
     assert "by up to 1 / 20" in caplog.text
-
-
-class PassingStep(FedAvg):
-    def aggregate_train(self, server_round, replies):
-        if self.reads_replies:
-            self.loss = replies[0].content["metrics"]["loss"]
-        return super().aggregate_train(server_round, replies)
-
-
-@pytest.mark.parametrize("reads_replies", [False, True])
-def test_the_plain_mean_warns_an_own_step_only_if_that_reads_the_replies(reads_replies, caplog):
-    inner = PassingStep(fraction_evaluate=0.0)
-    inner.reads_replies = reads_replies
-    client = make_client_with_metrics({"num-examples": 1, "loss": 1.0})
-    run_strategy(Robust(inner, "mean"), make_grid(3, dict.fromkeys(range(3), client)), rounds=1)
-    assert ("with the plain mean" in caplog.text) == reads_replies

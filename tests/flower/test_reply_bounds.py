@@ -1,5 +1,6 @@
 """Which replies `Robust` accepts, and how many of them must agree before it reads all in another way."""
 
+from contextlib import nullcontext
 from math import inf, nan
 from types import SimpleNamespace
 
@@ -8,7 +9,7 @@ import pytest
 from flwr.app import ConfigRecord, Error, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from byzflow.errors import FederationError, RowsError
+from byzflow.errors import FederationError, RowsError, SpecError
 from byzflow.registry.spec import parse
 from byzflow_flower import ClientLoss, Robust
 from byzflow_flower.arrays.sent_model import SentModel
@@ -19,6 +20,7 @@ from byzflow_flower.robust.handover import Handover, StepFailed
 from byzflow_flower.robust.metric_functions import call_with_fallbacks
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.replies import Reply, ReplyValidator
+from byzflow_flower.robust.scores import Scores
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.update_loss import choose_array_f
 from tests.flower.federation import make_client, make_grid, make_grid_from_update, make_reply, run_strategy, to_record
@@ -142,11 +144,15 @@ def test_negative_variances_of_more_than_f_are_differences(senders, are_differen
     assert reader.has_buffer_differences == are_differences
 
 
-@pytest.mark.parametrize(("senders", "is_tied"), [(2, False), (3, True)])
-def test_an_array_is_tied_only_to_one_that_more_than_f_send_back(senders, is_tied):
+@pytest.mark.parametrize(
+    ("with_copy", "without", "is_refused"), [(0, 2, False), (0, 3, True), (2, 3, True), (2, 2, False), (3, 3, False)]
+)
+def test_a_possible_tie_is_refused_only_if_more_than_f_leave_it_out(with_copy, without, is_refused):
     model = make_model(copy=ARRAYS["a"])
-    model.match_returned_arrays(make_replies((senders, ARRAYS)), 2)
-    assert ("copy" in model.ties.leaders) == is_tied
+    replies = make_replies((with_copy, ARRAYS | {"copy": ARRAYS["a"]}), (without, ARRAYS))
+    with pytest.raises(SpecError, match="tied=") if is_refused else nullcontext():
+        model.match_returned_arrays(replies, 2)
+    assert not model.ties.leaders
 
 
 @pytest.mark.parametrize(("all_floats", "dtypes"), [(False, ["float32", "int64"]), (True, ["float32", "float64"])])
@@ -165,7 +171,7 @@ def test_with_validation_the_buffers_tolerate_any_minority(spec, replies, f):
 def hand_over(values, f=2):
     messages = [make_message(node, config=MetricRecord({"value": value})) for node, value in enumerate(values)]
     replies = [Reply(message, "metrics", message.content["metrics"], 1) for message in messages]
-    return Handover(replies, "examples", f, "agreed", None, ClaimGuard("capped"))
+    return Handover(replies, Scores("examples", f, None, {}), f, "agreed", ClaimGuard("capped"))
 
 
 @pytest.mark.parametrize(
@@ -211,10 +217,10 @@ def make_inner_strategy(strategy):
 
 
 @pytest.mark.parametrize(("median", "is_named"), [(21.0, False), (21.1, True), (19.0, False), (18.9, True)])
-def test_a_median_is_named_if_it_is_over_five_percent_from_the_mean(median, is_named):
+def test_a_clipped_score_is_named_if_it_is_over_five_percent_from_the_mean(median, is_named):
     values = [(median, 1), (median, 1), (20 - (median - 20), 2)]
-    replies = [SimpleNamespace(metrics={"loss": value}, examples=examples) for value, examples in values]
-    assert make_inner_strategy(FedAvg()).describe_medians("evaluate", replies)[1] == is_named
+    replies = [SimpleNamespace(metrics={"loss": value}, examples=examples, node_id=0) for value, examples in values]
+    assert bool(Scores("examples", 1, None, {}).describe_gap(replies)) == is_named
 
 
 def test_too_few_replies_that_look_like_differences_skip_the_round():
@@ -289,7 +295,7 @@ def test_an_evaluation_of_fewer_than_2f_plus_one_clients_tolerates_their_largest
 def test_an_error_of_the_strategy_on_an_unknown_label_skips_the_step():
     messages = [make_message(node, config=ConfigRecord({"site": name})) for node, name in enumerate("abcde")]
     replies = [Reply(message, "metrics", message.content["metrics"], 1) for message in messages]
-    labelled = Handover(replies, "examples", 2, "agreed", None, ClaimGuard("capped"))
+    labelled = Handover(replies, Scores("examples", 2, None, {}), 2, "agreed", ClaimGuard("capped"))
     with pytest.raises(StepFailed, match="unknown 'site'"):
         labelled.call_strategy(SimpleNamespace(aggregate_train=lambda *arguments: {}["a"]), "train", 1, False)
 

@@ -51,14 +51,6 @@ def test_a_subclass_that_only_passes_on_gets_no_warning_also_with_a_large_site(k
     assert list_warnings(caplog) == []
 
 
-def test_the_plain_mean_offers_medians_only_to_a_step_that_reads(caplog):
-    alike = dict.fromkeys(range(7), make_client_with_metrics({"num-examples": 10, "loss": 1.0, "accuracy": 0.5}))
-    run_strategy(Robust(make_delegating_subclass(FedAvg)(), "mean"), make_grid(hostile=alike), rounds=2)
-    assert list_warnings(caplog) == []
-    run_strategy(Robust(MetricReadingFedAvg(), "mean"), make_grid(hostile=alike), rounds=2)
-    assert ["strategy_metrics" in warning for warning in list_warnings(caplog)] == [True]
-
-
 @pytest.mark.parametrize(
     ("choice", "fraction", "steps"),
     [

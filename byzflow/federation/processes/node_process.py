@@ -26,7 +26,7 @@ from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime.lifecycle import Program
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.setup import check_run, select_program
-from byzflow.federation.site_metrics import median_over_sites
+from byzflow.federation.site_metrics import summarize_sites
 from byzflow.peers.links import CONNECT_GRACE_S, Address, LineSink, LinkedNode, format_url, resolve_key_folder
 from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.peers.network.protocol import Check
@@ -228,7 +228,7 @@ class NodeProcess(LinkedNode):
     async def _publish_report(self, number: int, seconds: float, **more: Any) -> None:
         metrics = select_finite_metrics(await self._evaluate()) if self.deployment.should_evaluate(number + 1) else {}
         if more.get("sites") and not metrics and not self._has_test_data():
-            metrics, more["from_sites"] = median_over_sites(more["sites"], self.common.f), True
+            metrics, more["from_sites"] = summarize_sites(more["sites"], self.common.f), True
         events, self._events = self._events, []
         more |= self._measure_traffic()
         report = RoundReport.of(number, seconds, self.network.linked, events, metrics=metrics, **more)

@@ -221,7 +221,7 @@ def _find_older_loss(server: Server, evaluate_fn: Any) -> tuple[Any, str]:
 
 
 def _force_mean_metrics(strategy: Any) -> None:
-    """Let the strategy average metrics with `Robust`, too, which replaces Flower's own function by medians.
+    """Let the strategy average metrics with `Robust`, too, which replaces Flower's own function by clipped means.
 
     Here all metrics are honest, and the results must be comparable.
     """

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from logging import getLogger
+from logging import WARNING, getLogger
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from byzflow.aggregation.participation import cap_weights
+from byzflow.aggregation.reported_scores import cap_counts
 from byzflow_flower.audit.names import insert_names
 from byzflow_flower.robust.claims import (
     MAX_OWN_FACTOR,
@@ -37,7 +37,7 @@ CLEAR_FIT = 4  # a metric is a count, or none, if that explains the clients' val
 class ClaimGuard:
     """Chooses the values for the app's code. `mode` is the option `function_metrics` of `Robust`.
 
-    The keys of claims are tuples that end with the name of the value. `f` is that of the latest step. `sizes` are
+    The keys of claims are tuples that end with the name of the value. `f` is that of the latest scores. `sizes` are
     the numbers of examples that the server's owner has declared, by node. A claim up to that number is never cut.
     """
 
@@ -73,7 +73,7 @@ class ClaimGuard:
         if not f or not claims:
             return capped
         examples = np.array([as_float(values[examples_key]) for values in claims])
-        common_cap = float(cap_weights(examples, f).max() if len(claims) > 2 * f else examples.min())
+        common_cap = float(cap_counts(examples, f).max())
         declared = np.array([self.sizes.get(node, 0.0) for node in nodes], np.float64)
         caps = np.maximum(common_cap, declared)
         metrics = list(_read_metrics(claims, examples_key, examples, f))
@@ -105,11 +105,11 @@ class ClaimGuard:
                 )
         return capped
 
-    def warn_once(self, condition: Hashable, warning: str) -> None:
+    def warn_once(self, condition: Hashable, warning: str, level: int = WARNING) -> None:
         """Log the warning, unless one was logged for this `condition`, which is any key."""
         if condition not in self._reported:
             self._reported.add(condition)
-            logger.warning("%s", insert_names(warning, self.names))
+            logger.log(level, "%s", insert_names(warning, self.names))
 
 
 @dataclass(frozen=True)

@@ -16,6 +16,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from byzflow.aggregation.reported_scores import compute_clipped_mean
+
 Claims = Mapping[Any, Any]
 """The values of one client by name: numbers, booleans, text, bytes, and lists of them."""
 LABEL_PATTERN = re.compile(r"(?!(?i:inf|infinity|nan)\s*$)[^\W\d][\w .\-/]{0,63}")
@@ -84,26 +86,19 @@ def omit_metric(metrics: Claims, name: str) -> dict[Any, Any]:
     return {key: value for key, value in metrics.items() if key != name}
 
 
-def compute_median_metrics(claims: Sequence[Claims], f: int) -> dict[Any, Any]:
-    """Return the median of the finite values of each number that most clients report, or more than 2f of them."""
-    medians: dict[Any, Any] = {}
-    for (name, form), reporters in _group_clients_by_form(claims).items():
-        is_majority = 2 * len(reporters) > len(claims)
-        outvotes_malicious = f > 0 and len(reporters) > 2 * f
-        has_enough_reporters = is_majority or outvotes_malicious
-        if _is_numeric(form) and has_enough_reporters:
-            numbers = _as_matrix([claims[client][name] for client in reporters])
-            median = _compute_finite_median(numbers).tolist()
-            medians.setdefault(name, median[0] if form == NUMBER else median)
-    return medians
+def compute_median_metrics(claims: Sequence[Claims]) -> dict[Any, Any]:
+    """Return the median of the finite values of each number that most clients report."""
+    return compute_mean_metrics(claims, [1.0] * len(claims), f=len(claims))
 
 
-def compute_mean_metrics(claims: Sequence[Claims], weights: Sequence[float]) -> dict[Any, Any]:
-    """Return the weighted mean of each number over the clients that report a finite one. Weights are finite and > 0."""
+def compute_mean_metrics(claims: Sequence[Claims], weights: Sequence[float], f: int) -> dict[Any, Any]:
+    """Return the clipped mean of each number that most clients report, or more than 2f. Weights are finite and > 0."""
     means: dict[Any, Any] = {}
     for name, reporters, numbers in list_numeric_claims(claims):
-        mean = compute_finite_mean(numbers, np.array([weights[client] for client in reporters], np.float64)).tolist()
-        means.setdefault(name, mean if isinstance(claims[reporters[0]][name], list) else mean[0])
+        is_majority = 2 * len(reporters) > len(claims)
+        if is_majority or len(reporters) > 2 * f:
+            mean = compute_clipped_mean(numbers, [weights[client] for client in reporters], f).tolist()
+            means.setdefault(name, mean if isinstance(claims[reporters[0]][name], list) else mean[0])
     return means
 
 

@@ -17,16 +17,7 @@ from flwr.serverapp.exception import AggregationError
 from byzflow.errors import FederationError, format_error
 from byzflow_flower.arrays.npy import BadArray, encode_array, read_numeric
 from byzflow_flower.robust.claim_guard import ClaimGuard
-from byzflow_flower.robust.claims import (
-    MAX_OWN_FACTOR,
-    Claims,
-    ProtectedClaims,
-    compute_mean_metrics,
-    compute_median_metrics,
-    get_value_layout,
-    omit_metric,
-    protect_claims,
-)
+from byzflow_flower.robust.claims import MAX_OWN_FACTOR, Claims, ProtectedClaims, get_value_layout, protect_claims
 from byzflow_flower.robust.metric_functions import (
     MetricFunction,
     call_with_fallbacks,
@@ -34,6 +25,7 @@ from byzflow_flower.robust.metric_functions import (
     patch_metric_functions,
 )
 from byzflow_flower.robust.replies import Reply
+from byzflow_flower.robust.scores import Scores
 from byzflow_flower.robust.watched_reply import ReplyWatch
 from byzflow_flower.robust.wrapping import list_nested_strategies
 
@@ -62,33 +54,22 @@ class Handover:
     Parameters
     ----------
     replies : the accepted ones.
-    weighted_by : name of the metric with a client's number of examples.
+    scores : takes the place of Flower's own metric function.
     f : malicious clients to withstand.
     protection : "agreed" gives all clients the same values, and "clipped" lets each keep numbers within the range of
         honest ones: see `protect_claims`. "plausible" clips only numbers far outside of it. "own" protects nothing.
-    weights : of the replies, to report weighted means as Flower does; None for medians.
     guard : chooses the values for the app's metric functions.
     """
 
     def __init__(
-        self,
-        replies: Sequence[Reply],
-        weighted_by: str,
-        f: int,
-        protection: Protection,
-        weights: Sequence[float] | None,
-        guard: ClaimGuard,
+        self, replies: Sequence[Reply], scores: Scores, f: int, protection: Protection, guard: ClaimGuard
     ) -> None:
-        self._weighted_by = weighted_by
+        self._scores = scores
+        self._weighted_by = scores.weighted_by
         self._f = f
         self._guard = guard
         self._warnings: dict[Hashable, str] = {}  # of changed values; they matter only to a step that reads them
-        self._examples_key = (MAIN_RECORD, MetricRecord, weighted_by)
-        self._weights: dict[int, float] = {}  # by the id of a reply; empty for medians
-        if guard.mode == "mean":
-            weights = [reply.examples for reply in replies]
-        if weights:
-            self._weights = {id(reply): weight for reply, weight in zip(replies, weights, strict=True)}
+        self._examples_key = (MAIN_RECORD, MetricRecord, self._weighted_by)
         self._arrays_name, self._metrics_name = _find_usual_record_names(replies)
         self._protected = self._protect_values(replies, protection)
         self._clients: list[_Client] = []
@@ -158,11 +139,11 @@ class Handover:
             sent = client.reply.message.content.array_records[client.reply.arrays_name]
             self._has_true_sizes &= sent.keys() == model.keys()
 
-    def set_num_examples(self, examples: Sequence[float]) -> None:
-        """Overwrite the number of examples in each reply that the strategy gets."""
-        for client, number in zip(self._clients, examples, strict=True):
+    def set_metric(self, name: str, values: Sequence[float]) -> None:
+        """Overwrite one metric, such as the number of examples, in each reply that the strategy gets."""
+        for client, value in zip(self._clients, values, strict=True):
             record = next(record for record in client.content.metric_records.values() if self._weighted_by in record)
-            record[self._weighted_by] = number
+            record[name] = value
 
     def pad_replies(self, count: int, model: ArrayRecord, request: Message) -> None:
         """Add replies with this model until there are `count`.
@@ -228,7 +209,7 @@ class Handover:
     ) -> MetricRecord:
         """Stand in for the strategy's metric function `function`, and return the metrics of these contents.
 
-        Flower's own function is not called: medians, or weighted means, replace it. An app's function gets the clients'
+        Flower's own function is not called: `scores` replace it. An app's function gets the clients'
         values as the guard chooses them. If it fails on all fallbacks, the result is empty.
         """
         by_content = {id(client.content): client for client in self._clients}
@@ -238,10 +219,7 @@ class Handover:
             return MetricRecord(function(contents, weighted_by))
         replies = [by_content[id(content)].reply for content in contents]
         if is_from_flower(function) or not replies:
-            claims = [omit_metric(reply.metrics, weighted_by) for reply in replies]
-            if not self._weights:
-                return MetricRecord(compute_median_metrics(claims, self._f))
-            return MetricRecord(compute_mean_metrics(claims, [self._weights[id(reply)] for reply in replies]))
+            return MetricRecord(self._scores.summarize(replies))
         sent = [_flatten_values(reply.message.content, reply.metrics_name) for reply in replies]
         chosen = self._guard.select_for_function([reply.node_id for reply in replies], sent, self._examples_key)
         claimed = []

@@ -20,13 +20,13 @@ from byzflow_flower.arrays.buffers import compute_mean_buffers, compute_median_b
 from byzflow_flower.arrays.sent_model import Arrays
 from byzflow_flower.robust import wrapping
 from byzflow_flower.robust.claim_guard import ClaimGuard
-from byzflow_flower.robust.claims import MAX_OWN_FACTOR, compute_mean_metrics, compute_median_metrics, omit_metric
+from byzflow_flower.robust.claims import MAX_OWN_FACTOR
 from byzflow_flower.robust.handover import Handover, Protection, Step, StepFailed
-from byzflow_flower.robust.identities import IDENTITY_KEY
 from byzflow_flower.robust.metric_functions import is_from_flower
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.privacy import ServerNoise, allow_zero_step, find_privacy_wrappers
 from byzflow_flower.robust.replies import Reply
+from byzflow_flower.robust.scores import Scores, choose_score_f
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.step import StepResult
 from byzflow_flower.robust.update_loss import choose_array_f
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 logger = getLogger("flwr")  # Flower's own
 FIXED_CLIPPING = "DifferentialPrivacyServerSideFixedClipping"
-MIN_METRIC_GAP = 0.05  # relative; a smaller one hardly changes how a score reads
+OLDER_LOSS = "loss"  # the metric under which the older API's loss of an evaluation arrives
 PLAIN_CLASSES = ("FedAvg", "FaultTolerantFedAvg")  # their steps return the mean as it is
 
 
@@ -108,6 +108,13 @@ class InnerStrategy:
         """Whether the next model may differ from the one that was validated, as with FedAdam."""
         return bool(wrapping.find_custom_step(self._strategy, wrapping.TRAIN_STEPS, PLAIN_CLASSES))
 
+    @property
+    def score_rule(self) -> str:
+        """The name of the rule for the reported metrics."""
+        if "median" in (self.guard.mode, self._metrics):
+            return "median"
+        return "mean" if self.is_plain_mean or self.guard.mode == "mean" else "clipped mean"
+
     def log_own_steps(self) -> None:
         """Log each part of the strategy that may not work as it does alone.
 
@@ -168,30 +175,6 @@ class InnerStrategy:
             'or "clipped" to accept that. "own" changes no value'
         )
 
-    def describe_medians(self, step: Step, replies: Sequence[Reply]) -> tuple[str, bool]:
-        """Return the notice that a step reports medians, or "", and whether a score is far from Flower's mean."""
-        function = getattr(self.innermost, f"{step}_metrics_aggr_fn", None)
-        is_median = is_from_flower(function)
-        if step == "evaluate" and self._own_evaluate:
-            is_median &= wrapping.extends_fedavg_evaluation(self._strategy)
-        elif step == "evaluate" and function is None:  # the loss of the older API
-            is_median = self._metrics != "own"
-        is_chosen = self.guard.mode in ("mean", "median") or self._metrics == "median"
-        if self.is_plain_mean or is_chosen or not is_median:
-            return "", False
-        claims = [omit_metric(reply.metrics, self.weighted_by_key) for reply in replies]
-        text = "the reported metrics are the clients' medians, and not Flower's weighted means"
-        if function is None:
-            text = "the reported loss is the clients' median of that metric, and not Flower's weighted mean"
-        remedy = 'Pass function_metrics="mean" for the mean, which one faulty client can falsify'
-        if step == "evaluate":
-            means = compute_mean_metrics(claims, [reply.examples for reply in replies])
-            for name, median in compute_median_metrics(claims, 0).items():
-                is_score = isinstance(median, float) and not IDENTITY_KEY.fullmatch(name)
-                if is_score and abs(median - means[name]) > MIN_METRIC_GAP * abs(means[name]):
-                    return f"{text}: {name!r:.40} is now {median:.3g}, its mean {means[name]:.3g}. {remedy}", True
-        return f"{text}. {remedy}" if any(claims) else "", False
-
     def _describe_own_loop(self) -> str:
         """Return the notice that a custom `start` is only partly protected, or "" if none is due."""
         if not self._own_loop or self.is_plain_mean:
@@ -240,16 +223,11 @@ class InnerStrategy:
         self._model.buffers = {**self._compute_buffers(buffer_rule, replies, array_f, examples), **result.statistics}
         all_floats = bool(self._privacy_wrappers)
         model = copy_arrays(self._model.apply_update(result.update, result.restore_common, all_floats))
-        self.guard.f = f
-        has_mean_buffers = False
-        if buffer_rule == "mean":
-            has_mean_buffers = any(values.dtype.kind == "f" for values in self._model.buffers.values())
-        self._warn_of_means("train", replies, examples, has_mean_buffers)
-        weights = examples if self.is_plain_mean else None
-        handover = Handover(replies, self.weighted_by_key, f, self._choose_training_protection(), weights, self.guard)
+        scores = self._prepare_scores("train", settings)
+        handover = Handover(replies, scores, f, self._choose_training_protection(), self.guard)
         if self._gets_own_replies:
             handover.set_models(self._model.with_client_arrays(reply, model) for reply in replies)
-            handover.set_num_examples(examples)
+            handover.set_metric(self.weighted_by_key, examples)
         else:
             handover.set_models(model for _ in replies)
         if self._noise is not None:
@@ -269,9 +247,6 @@ class InnerStrategy:
             return self._get_unchanged_model(), None
         can_pass_on = bool(self._own_train) and wrapping.can_pass_on(self._strategy)
         watcher: Any = self._strategy if wrapping.is_older_api(self._strategy) else handover
-        is_affected = watcher.was_read or not can_pass_on  # whether the step may depend on single replies
-        if self._gets_own_replies and is_affected:
-            self._warn_of_means("train", replies, examples, differs=True)
         if can_pass_on and watcher.was_read:
             text = self._describe_own_train()
             if text:
@@ -285,16 +260,15 @@ class InnerStrategy:
 
         If the step raises another error with "plausible" values, it is called once more, with stricter protection.
         """
-        f = min(settings.f, (len(self._participants.asked["evaluate"]) - 1) // 2)  # the most that so many withstand
-        examples = self._cap_claimed_examples(replies, settings.examples_cap)
-        self.guard.f = settings.f
-        self._warn_of_means("evaluate", replies, examples, differs=False)
+        scores = self._prepare_scores("evaluate", settings)
+        f = min(self.guard.f, self._count_minority("evaluate"))
+        self._log_score_gap(scores, replies)
 
         def call_strategy(protection: Protection) -> MetricRecord | None:
-            weights = examples if self.is_plain_mean else None
-            handover = Handover(replies, self.weighted_by_key, f, protection, weights, self.guard)
-            if self.is_plain_mean and protection != "own":
-                handover.set_num_examples(examples)
+            handover = Handover(replies, scores, f, protection, self.guard)
+            if protection == "agreed" and not self._own_evaluate and wrapping.is_older_api(self._strategy):
+                loss = scores.summarize(replies)[OLDER_LOSS]  # there, the step itself averages the losses
+                handover.set_metric(OLDER_LOSS, [loss] * len(replies))
             metrics = handover.call_strategy(self._make_view(), "evaluate", server_round, bool(self._own_evaluate))
             is_affected = handover.was_read or not wrapping.can_pass_on(self._strategy)
             if is_affected:
@@ -320,6 +294,27 @@ class InnerStrategy:
                 logger.warning("aggregate_evaluate: round %d has no result: %s", server_round, error)
             return None
 
+    def _prepare_scores(self, step: Step, settings: Robust) -> Scores:
+        """Return the rule for the metrics of a step, and give the guard its f."""
+        asked = max(len(self._participants.asked[step]), 1)
+        self.guard.f = 0 if self.is_plain_mean else choose_score_f(settings, self._participants, asked)
+        by_rule = {"median": None, "mean": 0, "clipped mean": min(self.guard.f, self._count_minority(step))}
+        max_examples = None if self.guard.mode == "mean" else settings.examples_cap
+        return Scores(self.weighted_by_key, by_rule[self.score_rule], max_examples, self.guard.sizes)
+
+    def _count_minority(self, step: Step) -> int:
+        """Return the most malicious clients that a step can withstand."""
+        return max(len(self._participants.asked[step]) - 1, 0) // 2
+
+    def _log_score_gap(self, scores: Scores, replies: Sequence[Reply]) -> None:
+        """Log once that a reported score of an evaluation is far from Flower's mean."""
+        function = getattr(self.innermost, "evaluate_metrics_aggr_fn", None)
+        reports_scores = is_from_flower(function) or (function is None and self._metrics != "own")
+        if self._own_evaluate:
+            reports_scores &= wrapping.extends_fedavg_evaluation(self._strategy)
+        if reports_scores and (text := scores.describe_gap(replies)):
+            self.guard.warn_once("score gap", text, INFO)
+
     def _make_view(self) -> Strategy:
         """Return the strategy for one call. Its class is made at run time, so it could not be copied or pickled."""
         return wrapping.wrap_with_robust_average(self._strategy, self._model.finalize_model)
@@ -334,36 +329,17 @@ class InnerStrategy:
 
     def _choose_evaluation_protection(self, f: int) -> Protection:
         """Return the `protection` of the `Handover` for an evaluation. An "own" result means no protection at all."""
-        if self.guard.mode == "mean" and not self._own_evaluate and wrapping.is_older_api(self._strategy):
-            return "own"  # there, the step itself averages the losses
         if self.is_plain_mean:
-            return "own" if self._own_evaluate else "clipped"
+            return "own" if self._own_evaluate else "agreed"
         if self._metrics == "own":
             return "own"
         if not self._own_evaluate or self._metrics == "median":
             return "agreed"
         if self._metrics == "plausible":
             return "plausible"
-        if self._metrics is None and wrapping.extends_fedavg_evaluation(self._strategy):  # FedAvg's result is a median
+        if self._metrics is None and wrapping.extends_fedavg_evaluation(self._strategy):  # FedAvg's result is clipped
             return "plausible"
         return "clipped" if f else "agreed"  # with f = 0, clipping would change no finite value
-
-    def _warn_of_means(self, step: Step, replies: Sequence[Reply], examples: list[float], differs: bool) -> None:
-        """Warn once if the plain mean gives another result than medians. With `differs`, that is known already."""
-        if not self.is_plain_mean or self._metrics is not None or not replies:
-            return
-        function = getattr(self.innermost, f"{step}_metrics_aggr_fn", None)
-        if function is None or is_from_flower(function):
-            claims = [omit_metric(reply.metrics, self.weighted_by_key) for reply in replies]
-            medians = compute_median_metrics(claims, 0)
-            means = compute_mean_metrics(claims, examples)
-            differs |= not all(np.allclose(medians[name], means[name], equal_nan=True) for name in medians)
-        if differs:
-            self.guard.warn_once(
-                "means",
-                "with the plain mean, metrics and BatchNorm's statistics are means, and your strategy's steps see each "
-                'client. Pass strategy_metrics="own" to keep that, or "median" for medians',
-            )
 
     def _get_unchanged_model(self) -> ArrayRecord | None:
         """Return the result of a round without a step: the model that was sent, or None.
