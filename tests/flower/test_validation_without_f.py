@@ -99,7 +99,7 @@ def test_the_older_api_needs_no_f_either():
 def test_errors_say_why_f_is_needed():
     with pytest.raises(SpecError, match="differential privacy"):
         Robust(Private(FedAvg(), 1.0, 1.0, 7), server_loss=measure_target_distance)
-    with pytest.raises(SpecError, match="differential privacy"):
+    with pytest.raises(SpecError, match="privacy guarantee"):
         run_strategy(Private(Robust(FedAvg(), server_loss=measure_target_distance), 1.0, 1.0, 7), make_grid())
     with pytest.raises(TooFewClients, match="needs 3"):
         run_strategy(Robust(FedAvg(), server_loss=measure_target_distance), make_grid(2))

@@ -167,8 +167,8 @@ class Server(NodeProcess):
             summary = f": {format_metrics(results)}" if SAMPLES in results else " no metrics"
             self.say(f"site {site} reports{summary}")
         last = self.history[-1] if self.history else None
-        site_medians = last.metrics if last is not None and last.from_sites else None
-        metrics = select_finite_metrics(await self._evaluate()) if site_medians is None else dict(site_medians)
+        site_summary = last.metrics if last is not None and last.from_sites else None
+        metrics = select_finite_metrics(await self._evaluate()) if site_summary is None else dict(site_summary)
         for line in format_recalls(kept["metrics"] if kept else metrics):
             self.say(line)
         if last is not None and last.sites and not metrics:

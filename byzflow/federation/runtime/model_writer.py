@@ -18,7 +18,7 @@ from byzflow.errors import ModelError, NotWritten, SpecError
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.checkpoint import Checkpoint
-from byzflow.federation.site_metrics import compute_robust_gain, median_over_sites
+from byzflow.federation.site_metrics import compute_robust_gain, summarize_sites
 from byzflow.learning.linear_solver import State
 from byzflow.learning.model_file import format_load_hint, save_model
 from byzflow.learning.robust_fit import RobustFit, read_fit
@@ -194,7 +194,7 @@ class ModelWriter:
     def summarize(self, node: NodeId | None) -> str:
         line = format_load_hint(self.file, node, described=DESCRIPTION in self._metadata)
         if (best := self._best) is not None:
-            origin = " (the median of the sites)" if best.sites else ""
+            origin = " (over the sites)" if best.sites else ""
             reason = ""
             if self._is_overfitted:
                 reason = ", and it is kept because the settled fit tests far worse: use fewer columns, or more rows"
@@ -219,7 +219,7 @@ class ModelWriter:
         name = VALIDATION if VALIDATION in report.metrics else self._metric
         metrics, from_sites = report.metrics, report.from_sites
         if self._run.solver is not None and name == "loss" and report.sites and not report.byzantine:
-            metrics = median_over_sites(report.sites, self._run.f)  # one cell can decide a pooled loss
+            metrics = summarize_sites(report.sites, self._run.f)  # one cell can decide a pooled loss
             from_sites = True
         if not math.isfinite(value := metrics.get(name, math.nan)):
             return None

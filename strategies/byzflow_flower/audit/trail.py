@@ -53,7 +53,6 @@ class AuditTrail:
     _earlier_evaluations = 0  # of other runs
     _server_metrics: Mapping[str, float] = {}
     _written_reputation: Reputation | None = None  # whose scores the file has
-    _median_note: str | None = ""  # None once it is logged
     last_round: int | None = None
     """The round after which the final model is measured, if it is."""
     _last_line = b""  # of that round's training, in the file
@@ -118,21 +117,11 @@ class AuditTrail:
         verdict = self.judge_run()
         if verdict is None:
             return
-        if self._median_note:
-            log(INFO, "%s", self._median_note)
-            self._median_note = None
         dropouts = set(self._changes.list_dropouts(len(self.training))).intersection(self.members or ())
         names = {name_node(node, self.names.get(node)) for node in dropouts}
         level = WARNING if needs_attention(verdict, names) or self.training[-1].unmatched_exclusions else INFO
         for line in verdict.lines():
             log(level, "%s", line)
-
-    def note_medians(self, text: str, differs: bool) -> None:
-        """Log once that metrics are medians: as soon as one `differs` from Flower's mean, or else with the verdict."""
-        if text and self._median_note is not None:
-            self._median_note = None if differs else text
-            if differs:
-                log(INFO, "%s", text)
 
     def add_claims(self, audit: RoundAudit, names: Mapping[int, str], examples: Mapping[int, str]) -> None:
         """Give a round of training what its nodes report of themselves. It has the examples of accepted ones."""

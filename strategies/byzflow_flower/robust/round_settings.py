@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 from flwr.serverapp.strategy import FedAvg
 
-from byzflow.aggregation.choice import DEFAULT_FRACTION, count_fifth, lacks_f
+from byzflow.aggregation.choice import DEFAULT_FRACTION, count_fifth
 from byzflow.aggregation.participation import MIN_ASKED, count_required_participants, find_min_sample_size
 from byzflow.aggregation.tolerance import Tolerance
 from byzflow.errors import SpecError, TooFewClients
-from byzflow.registry.auto import can_omit_f, is_auto_alone
-from byzflow_flower.robust.privacy import NOISE_NEEDS_F, find_privacy_wrappers
+from byzflow.registry.auto import can_omit_f
+from byzflow_flower.robust.privacy import find_noisy_wrappers
 from byzflow_flower.robust.waiting import Sampling
 
 USUAL_SIMULATION_NODES = 10
@@ -26,12 +26,8 @@ def check_omitted_f(aggregator: object, strategy: object, has_validation: bool, 
             "ClientLoss needs f, because a few validators lack the others' kinds of data, and the largest f would "
             "suppress those honest sites: if unsure, set f to a fifth of the clients, rounded up"
         )
-    noisy = [wrapper for wrapper in find_privacy_wrappers(strategy) if wrapper.noise_multiplier]
-    has_accountant = any(getattr(wrapper, "accountant", None) is not None for wrapper in noisy)
-    if is_auto_alone(aggregator) and has_accountant and not has_validation:
-        return  # "auto" selects the chain that keeps epsilon
-    if noisy and (is_named_rule or is_auto_alone(aggregator) or lacks_f(aggregator)):
-        raise SpecError(NOISE_NEEDS_F)
+    if has_validation and find_noisy_wrappers(strategy):
+        raise SpecError("server_loss selects updates, which breaks differential privacy: remove one of the two")
 
 
 @dataclass(frozen=True)

@@ -265,7 +265,9 @@ class _Replies(RoundUpdates):
             step, reading = reader.choose_safe_reading(self._model, self._replies, step, aggregate)
             self.origin = self._model.origin.arrays
         reader.record_result(self._model.sent, step.value, reading)
-        return step if runner.noise is None else runner.noise.divide_by_sampled(step, len(self._replies))
+        if runner.noise is None:
+            return step
+        return runner.noise.divide_by_sampled(step, len(self._replies), len(runner.participants.requests))
 
     def make_loss(self, server_loss: Loss, statistics: Changes) -> Loss:
         return UpdateLoss(server_loss, self._model, {**self._loss_buffers, **add_changes(self._model.sent, statistics)})
