@@ -71,7 +71,7 @@ def test_a_run_goes_on_from_its_checkpoint_ledger_and_rounds(first_release_folde
 def test_a_checkpoint_of_other_defaults_names_the_setting(first_release_folder: Path) -> None:
     file = (first_release_folder / "star.toml").read_text()
     (first_release_folder / "new.toml").write_text(file.replace("[defence]\nrule", "[aggregation]\naggregator"))
-    stderr = invoke_cli("run", "new.toml", "--resume").stderr
+    stderr = invoke_cli("run", "new.toml", "--resume", "--set", "federation.exchange=updates").stderr
     assert re.search(r"exchange 'gradients'.*'updates'.*exchange to 'gradients'", stderr)
     (first_release_folder / "none.toml").write_text(file.replace('[defence]\nrule = "median"', ""))
     stderr = invoke_cli("run", "none.toml", "--resume", "--set", "federation.ledger=other").stderr

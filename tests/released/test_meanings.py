@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,50 +14,13 @@ from typing import Any
 import pytest
 from packaging.version import Version
 
+from byzflow.errors import ByzflowError
 from tests.preloaded import LIGHTNING, preloaded_python
 from tests.released.archives import MEANINGS
+from tests.released.changes import CHANGES, check_figures
 from tests.released.record import TEMPLATE
 from tests.released.releases import FOLDER, LATEST_RELEASE, import_program
 from tests.tiers import weekly_case
-
-ACCEPTED: dict[tuple[str, ...], tuple[Any, str]] = {
-    ("0.3.0", "stored_tables", "linear_is_the_pooled_fit", "yes"): (
-        {"intercept": -6.17, "columns": {"dose": 2.6, "diet": {"fish": 0.0, "meat": 1.58, "plants": -0.44}}},
-        "a break of 0.4, which stays because undoing it would break 0.4's programs: the same fit has the first "
-        "category in sorted order as its reference. The run warns, and says how to choose one",
-    ),
-    ("0.3.0", "stored_tables", "linear_withstands_a_site"): (
-        {
-            "coefficients": {
-                "yes": {
-                    "intercept": pytest.approx(-6.17, abs=0.01),  # the solver's tolerance leaves later digits open
-                    "columns": {
-                        "dose": pytest.approx(2.6, abs=0.01),
-                        "diet": pytest.approx({"fish": 0.0, "meat": 1.58, "plants": -0.44}, abs=0.01),
-                    },
-                }
-            }
-        },
-        "it now settles at the pooled fit, with the reference word of nodes; federation.rounds = 60 stops as before",
-    ),
-}
-"""(release, group, program, key, ...) -> today's figure, and the reason. The changelog tells each of them.
-
-A new entry needs a gain for users. Any other difference is a break, and must be fixed.
-"""
-STATISTICS_AFTER_0_9 = {
-    ("flower_resumes_with_its_stretch_and_statistics", "model"): [[1.8958, 1.9265], [1.8983, 1.9444]],
-    ("own_loop_resumes_with_its_stretch_and_statistics",): [[1.9062, 1.9439], [1.9085, 1.955]],
-    ("minority_steps_within_the_stored_limits", "model"): [[1.7689, 1.8263], [1.8405, 1.8922]],
-    ("restarted_sites_count_once", "model"): [[1.8706, 1.9138], [1.8867, 1.9287]],
-    ("exclusion_retires_departed_sites", "model"): [[1.7689, 1.8263], [1.8405, 1.8922]],
-    ("first_reported_sizes_stay", "model"): [[1.8964, 1.9314], [1.8995, 1.9471]],
-}
-ACCEPTED |= {
-    ("0.9.0", "stored_unequal_sites", *place, name): (figures, "0.9's clipping assumed a momentum, and could diverge")
-    for place, statistics in STATISTICS_AFTER_0_9.items()
-    for name, figures in zip(("norm.running_mean", "norm.running_var"), statistics, strict=True)
-}
 
 FILES = [
     file
@@ -64,6 +28,8 @@ FILES = [
     if file.parents[1].name == LATEST_RELEASE or file.with_suffix("").is_dir()  # that folder has the stored files
 ]
 FIGURES = {(file.parents[1].name, file.stem): json.loads(file.read_text(encoding="utf-8")) for file in FILES}
+for _name in ("linear_is_the_pooled_fit", "linear_withstands_a_site"):  # they resume no stored run
+    del FIGURES["0.3.0", "stored_tables"][_name]
 WITH_MEANINGS = sorted({release for release, _ in FIGURES}, key=Version)
 RUN_PROGRAMS = """
 import importlib, json, logging, sys
@@ -111,13 +77,21 @@ def list_cases_with_processes() -> Iterator[Any]:
             yield pytest.param(release, group, repeated, id=f"{release}-{group}-repeated", marks=pytest.mark.weekly)
 
 
-def substitute_accepted_figures(figures: Any, *place: str) -> Any:
-    """Return the recorded figures at this place, with today's in place of the accepted ones."""
-    if place in ACCEPTED:
-        return ACCEPTED[place][0]
-    if isinstance(figures, dict):
-        return {key: substitute_accepted_figures(value, *place, key) for key, value in figures.items()}
-    return figures
+def keep_f_of_rules(figures: Any) -> Any:
+    """Return the figures with only the f of each "rule". A resumed run keeps that, and gets today's "auto"."""
+    if not isinstance(figures, dict):
+        return figures
+    return {
+        key: re.findall(r"\bf=\d+", str(value)) if key == "rule" else keep_f_of_rules(value)
+        for key, value in figures.items()
+    }
+
+
+def check_program(release: str, group: str, name: str, figures: Any) -> None:
+    recorded = FIGURES[release, group][name]
+    if (FOLDER / release / MEANINGS / group).is_dir():
+        recorded, figures = keep_f_of_rules(recorded), keep_f_of_rules(figures)
+    check_figures(f"{release} {group} {name}", recorded, figures, list_differences)
 
 
 @pytest.fixture
@@ -138,29 +112,27 @@ def meanings_package(release: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(("release", "group", "name"), [*list_cases_without_processes()])
 def test_a_program_gives_its_figures(release: str, group: str, name: str) -> None:
-    figures = import_module(f"{MEANINGS}.tools").run_program(import_module(f"{MEANINGS}.{group}"), name)
-    expected = substitute_accepted_figures(FIGURES[release, group][name], release, group, name)
-    assert list_differences(expected, figures, name) == []
+    try:
+        figures = import_module(f"{MEANINGS}.tools").run_program(import_module(f"{MEANINGS}.{group}"), name)
+    except ByzflowError as error:
+        figures = f"raises {type(error).__name__}: {str(error)[:60]}"
+    check_program(release, group, name, figures)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("release", "group", "names"), [*list_cases_with_processes()])
-def test_programs_with_processes_give_their_figures(release: str, group: str, names: list[str]) -> None:
+def test_programs_with_processes_give_their_figures(release: str, group: str, names: list[str], subtests) -> None:
     command = [preloaded_python(LIGHTNING), "-B", "-W", "ignore", "-c", RUN_PROGRAMS, group, *names]
     result = subprocess.run(command, cwd=FOLDER / release, capture_output=True, text=True, timeout=900)
     assert result.returncode == 0, result.stdout + result.stderr
-    actual = json.loads(result.stdout.splitlines()[-1])
-    recorded = {name: FIGURES[release, group][name] for name in names}
-    assert list_differences(substitute_accepted_figures(recorded, release, group), actual, group) == []
+    for name, figures in json.loads(result.stdout.splitlines()[-1]).items():
+        with subtests.test(name):
+            check_program(release, group, name, figures)
 
 
-def test_each_accepted_figure_differs_from_a_recorded_one() -> None:
-    for (release, group, *keys), (figure, reason) in ACCEPTED.items():
-        recorded = FIGURES[release, group]
-        for key in keys:
-            recorded = recorded[key]
-        assert list_differences(recorded, figure, "")
-        assert reason
+def test_each_changed_figure_belongs_to_a_program() -> None:
+    programs = {f"{release} {group} {name}" for (release, group), names in FIGURES.items() for name in names}
+    assert [name for name in CHANGES if name not in programs and " open_all " not in name] == []
 
 
 @pytest.mark.parametrize(

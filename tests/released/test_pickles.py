@@ -36,6 +36,7 @@ ACCEPTED = {
         "Envelope Mixed byzflow.gossip.effects:Heard byzflow.gossip.mailbox:Mailbox"
     ),
     "they are abstract bases of operators": "Fitted ToReceiver Bounded FromReference OwnRow",
+    "it is a warning, which no stored file holds": "LoweredF",
     "pickle calls their constructor": "NonFiniteRows UnknownOperator",
 }
 """Reason -> classes whose pickles need no migration, or are not promised."""

@@ -34,6 +34,7 @@ from tests.released.archives import (
     pack_record,
     unpack_record,
 )
+from tests.released.changes import check_figures
 from tests.released.record import PICKLES, find_local_paths, write_record
 from tests.released.releases import FOLDER, LATEST_RELEASE, PACKED, RELEASES, import_program
 from tests.tiers import weekly_except
@@ -114,7 +115,7 @@ def test_files_give_the_same_values(release: str, part: str, tmp_path: Path) -> 
     sys.path.append(str(folder))  # as the command does with its working folder
     values = opener.PARTS[part](folder)
     expected = json.loads((FOLDER / release / "expected.json").read_text(encoding="utf-8"))[part]
-    assert opener.differences(drop_verdict_sentences(expected), values, part) == []
+    check_figures(f"{release} open_all {part}", drop_verdict_sentences(expected), values, opener.differences)
 
 
 def run_open_all_script(record: Path, *parts: str) -> None:
@@ -125,8 +126,14 @@ def run_open_all_script(record: Path, *parts: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", weekly_except(WITH_OPENER, ["7c9663f", "0.3.0", LATEST_RELEASE]))
-def test_files_of_nodes_and_ranks_give_the_same_values(release: str) -> None:
-    run_open_all_script(FOLDER / release, *WITH_PROCESSES)
+def test_files_of_nodes_and_ranks_give_the_same_values(release: str, tmp_path: Path, subtests) -> None:
+    copy = shutil.copytree(FOLDER / release, tmp_path / release, copy_function=shutil.copyfile)
+    run_open_all_script(copy, "--write", *WITH_PROCESSES)
+    recorded, actual = (json.loads((folder / "expected.json").read_text()) for folder in (FOLDER / release, copy))
+    compare = import_program(FOLDER / release / "open_all.py").differences
+    for part in WITH_PROCESSES:
+        with subtests.test(part):
+            check_figures(f"{release} open_all {part}", recorded[part], actual[part], compare)
 
 
 def test_a_path_of_this_machine_is_found_in_files_and_pickles(tmp_path: Path) -> None:
