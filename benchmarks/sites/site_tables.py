@@ -181,7 +181,9 @@ def train_by_nodes(
         settings["nodes"]["byzantine"], settings["attack"] = [attacker], {"name": attack, "knowledge": "own"}
 
     async def run_node(id: int | str) -> None:
-        data = settings["data"] | {"partition": "own", "name": "none.csv"} | ({} if f else {"test_share": 0})
+        data = settings["data"] | {"partition": "own", "name": "none.csv", "person": "row"}
+        if not f:
+            data["test_share"] = 0
         if isinstance(id, int):
             is_flipped = attack == "labels" and id == attacker
             data["name"] = write_rows(folder / f"{id}.csv", flip_labels(table, sites, id) if is_flipped else sites[id])

@@ -35,6 +35,7 @@ OUTPUT_PATH = click.Path(dir_okay=False, path_type=Path)
 @click.option("--model", "maker", metavar="MODULE:FUNCTION", help="Factory for a custom model class.")
 @click.option("--header/--no-header", default=None, help="Whether the table's first row has names. Default: guessed.")
 @click.option("--decimal", type=click.Choice([".", ","]), help="The table's decimal mark. Default: as in training.")
+@click.option("--encoding", metavar="NAME", help="The encoding of a text table, such as cp1252. Default: UTF-8.")
 @click.option("--device", metavar="NAME", help="Compute on cpu, a GPU such as cuda, or auto. Default: cpu.")
 @click.option("--json", "as_json", is_flag=True, help="Write a JSON object instead of CSV.")
 def command(
@@ -47,6 +48,7 @@ def command(
     as_json: bool,
     device: str | None = None,
     keep: tuple[str, ...] = (),
+    encoding: str | None = None,
 ) -> None:
     """Apply a trained MODEL to DATA, and write predictions and class probabilities as CSV.
 
@@ -66,7 +68,7 @@ def command(
     from byzflow.learning.trained_model import load_model
 
     model = load_model(model_file, None if maker is None else _make_module(maker), device=device)
-    samples = model.read(data, header, decimal or "", keep=keep)
+    samples = model.read(data, header, decimal or "", keep=keep, encoding=encoding or "")
     if keep and not samples.kept:
         raise click.UsageError(f"--keep copies columns of a table, and {data} has none: remove --keep")
     with prefix_errors_with_path(data):

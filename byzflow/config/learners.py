@@ -29,7 +29,8 @@ from byzflow.federation.poisoning_node import PoisoningNode
 from byzflow.federation.runtime.members import INLINE
 from byzflow.federation.runtime.validation import check_gossip_attack
 from byzflow.layout import create_on_cpu
-from byzflow.learning.datasets import Split, get_people
+from byzflow.learning.datasets import Split, get_people, list_site_files
+from byzflow.learning.description.schema import join_words
 from byzflow.learning.models import draw_normal_parameters, make_model
 from byzflow.learning.partitions import OPTIONS, OWN, partition, partition_by_groups
 from byzflow.learning.person_split import hold_out_people
@@ -48,6 +49,7 @@ log = logging.getLogger("byzflow.data")
 PASSED_KEYS = ("worker_momentum", "batch_size", "server_lr", "server_momentum", "device")
 """The keys of `[training]` that `LearnerNode` takes as they are, beside those of `OptimizerStep`."""
 MAX_SIZE_RATIO = 10
+MAX_SHOWN_FILES = 30
 LABEL_FLIP = "label_flip"
 """The attack of nodes that train on wrong labels."""
 TRAINING_ATTACKS = frozenset({LABEL_FLIP, "none"})
@@ -83,7 +85,10 @@ class Learners:
         moments = find_moments(config, split)
         if moments is not None:
             split, holdouts = standardize_data(split, holdouts, moments)
-        parts = _partition_samples(config, split, list_data_nodes(resolved))
+        data_nodes = list_data_nodes(resolved)
+        if resolved.description is None:  # a resumed run keeps its nodes
+            _check_one_file_per_node(split, len(data_nodes))
+        parts = _partition_samples(config, split, data_nodes)
         sizes = {node: len(part) for node, (part, _) in parts.items()}
         _log_data_summary(resolved, split, list(sizes.values()))  # first: a model that does not fit needs these sizes
         with prefix_errors("model.name"):
@@ -387,6 +392,17 @@ def _poison_data(attack: Attack, data: Pair, max_input: float, classes: int) -> 
     except DataError as error:
         raise SpecError(f"attack.name: {error}") from None
     return data
+
+
+def _check_one_file_per_node(split: Split, count: int) -> None:
+    """Raise SpecError if sites would share a node. A further file is often no site, but a copy or a summary."""
+    files = list_site_files(split)
+    if files and len(files) != count:
+        step = "move the files that are no sites" if len(files) > count else "give all tables one format and folder"
+        raise SpecError(
+            f"data.partition: column:file needs one training file for each of the {count} nodes with data, got "
+            f"{len(files)} ({join_words(files, MAX_SHOWN_FILES)}): {step}, or change nodes.count"
+        )
 
 
 def _partition_samples(config: Config, split: Split, data_nodes: list[int]) -> dict[int, tuple[Any, Any]]:

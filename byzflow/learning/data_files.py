@@ -29,12 +29,12 @@ from byzflow.learning.description.encoding import (
 from byzflow.learning.description.inference import Task, describe_file
 from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units
 from byzflow.learning.description.schema import Description, Input, Label, fold_name, join_words
-from byzflow.learning.description.screening import Screen, format_warnings
+from byzflow.learning.description.screening import Screen, format_doubt, format_warnings
 from byzflow.learning.description.site_tables import describe_sites, has_sites, name_groups
-from byzflow.learning.person_split import Indices, number_people, split_by_person
+from byzflow.learning.person_split import Indices, are_numbered_at_each_site, number_people, split_by_person
 from byzflow.learning.readers.columns import format_reason
 from byzflow.learning.readers.dispatch import read_samples
-from byzflow.learning.samples import Numbers, ReadOptions, Samples, Words
+from byzflow.learning.samples import EACH_ROW, Numbers, ReadOptions, Samples, Words
 
 log = logging.getLogger("byzflow.data")
 MAX_SHOWN_COLUMNS = 40
@@ -135,7 +135,7 @@ def _read_cached(
     with prefix_errors_with_path(path):
         if description is not None and not len(samples) and test is None:
             return make_empty_split(description)
-        people = None if options.splits_rows else number_people(samples, options.person)
+        people = find_people(samples, options)
         if test is None:
             is_tiny_site = description is not None and not round(len(samples) * test_share)
             rows, test_rows = _split_samples(samples, people, seed, 0 if is_tiny_site else test_share)
@@ -143,6 +143,8 @@ def _read_cached(
             rows, test_rows = np.arange(len(samples)), np.arange(len(test))
         if description is None:
             check_excluded(path, samples, options)
+            if samples.pooled_file:
+                raise DataError(f"{samples.pooled_file} repeats the rows of the other files: move it out of the folder")
             description = _infer_description(path, samples, test, rows, options, task, scales_words)
             if any(column.width and column.name in samples.unused for column in description.columns):
                 samples, test = read_raw(path, description.adapt_read_options(options))  # each site has few words
@@ -152,7 +154,7 @@ def _read_cached(
         test_x, test_y, test_rows, test_findings = _encode_rows(path, description, test_samples, test_rows, screen)
         _check_columns(path, description, samples, findings, test_findings, screen)
     if test is None:
-        _warn_of_people_in_both_sets(path, samples, rows, test_rows, options, screen)
+        _warn_of_people_in_both_sets(path, samples, rows, test_rows, options)
     for name, count in test_findings.missing.items():
         findings.missing[name] += count
     labels = torch.cat([y, test_y])
@@ -180,19 +182,40 @@ def _split_samples(samples: Samples, people: Indices | None, seed: int, share: f
     return rows, test_rows
 
 
+def find_people(samples: Samples, options: ReadOptions) -> Indices | None:
+    """Return the person of each row if whole people are held out, and None if single rows are."""
+    if options.splits_rows:
+        return None
+    if options.person:
+        return number_people(samples, options.person)
+    people = number_people(samples, Screen(samples, options, is_site=True).get_person_column())
+    if people is None or not people.any():  # one id for all rows names the site
+        return None
+    return None if are_numbered_at_each_site(people, samples) else people
+
+
+def splits_by_person(path: Path, options: ReadOptions, has_further_holdouts: bool) -> bool:
+    """Return whether a run holds out whole people: for its test set, or for further sets of its training data."""
+    stamp = path.stat()
+    has_people, has_test_set = _inspect_split(path, (stamp.st_mtime_ns, stamp.st_size), options)
+    return has_people and (has_further_holdouts or not has_test_set)
+
+
+@lru_cache(maxsize=64)
+def _inspect_split(path: Path, stamp: tuple[int, int], options: ReadOptions) -> tuple[bool, bool]:
+    samples, test = read_raw(path, options)
+    return find_people(samples, options) is not None, test is not None
+
+
 def _warn_of_people_in_both_sets(
-    path: Path, samples: Samples, rows: Indices, test_rows: Indices, options: ReadOptions, screen: Screen
+    path: Path, samples: Samples, rows: Indices, test_rows: Indices, options: ReadOptions
 ) -> None:
-    name = screen.get_person_column()
-    people = number_people(samples, name)
+    person = "" if options.person == EACH_ROW else options.person
+    people = find_people(samples, replace(options, person=person, splits_rows=False))
     if people is None:
         return
-    if not options.person:
-        if fold_name(name) == fold_name(options.group):  # each simulated client is tested on its own rows
-            return
-        step = f'set data.person = "{name:.80}" to test on other people'
-        if samples.groups is not None:  # each site may number its people from 1
-            people = people * len(samples) + np.unique(samples.groups, return_inverse=True)[1]
+    if options.person == EACH_ROW:
+        step = "set data.person to the column that identifies them"
     elif options.splits_rows:
         step = 'start a new run with data.split = "person" to test on other people'
     else:
@@ -218,10 +241,7 @@ def _infer_description(
         description = describe_file(samples, test, rows, task, options.missing_everywhere, options.min_rows, screen)
         warnings = [*format_warnings(screen.list_warned())]
         if screen.doubted:
-            _warn_once(
-                f"{path}: the model will store the categories of column {', '.join(screen.doubted)}, which may "
-                "belong to single people, so a site would withhold them: list the columns to use in data.inputs"
-            )
+            warnings.append(format_doubt(screen.doubted))
     for line in warnings:
         _warn_once(f"{path}: {line}")
     if not scales_words:
@@ -339,7 +359,7 @@ def _encode_groups(
             f"{path}: cells of column {options.group} may identify people, so the results call these sites part-0, "
             "part-1 and so on: to name a node, set its name in nodes.addresses"
         )
-    fields = {"groups": torch.from_numpy(codes), "group_names": shown}
+    fields = {"groups": torch.from_numpy(codes), "group_names": shown, "_are_groups_files": samples.are_groups_files}
     if test.groups is not None:
         indices = {name: index for index, name in enumerate(names.tolist())}
         fields["test_groups"] = torch.tensor([indices.get(name, -1) for name in test.groups[test_rows].tolist()])

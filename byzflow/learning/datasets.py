@@ -56,6 +56,7 @@ class Split:
     description: Description | None = None
     """The description by which the samples of a file were encoded."""
     _people: NDArray[np.int64] | None = field(default=None, kw_only=True, repr=False)
+    _are_groups_files: bool = field(default=False, kw_only=True, repr=False)
 
     @classmethod
     def of(
@@ -107,6 +108,11 @@ class Split:
 def get_people(split: Split) -> NDArray[np.int64] | None:
     """Return the person of each training sample; None unless whole people are held out."""
     return split._people
+
+
+def list_site_files(split: Split) -> tuple[str, ...]:
+    """Return the names of the training files, if each is a site."""
+    return split.group_names if split._are_groups_files else ()
 
 
 def attach_people(split: Split, people: NDArray[np.int64] | None) -> Split:

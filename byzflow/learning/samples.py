@@ -15,6 +15,7 @@ MAX_CLASSES = 1_000_000
 MAX_WORDS = 50
 """A column with more different words is not used, unless a description lists its words."""
 MIN_ROWS = 5  # the default of data.min_rows
+EACH_ROW = "row"  # a value of data.person
 
 
 @dataclass(frozen=True, eq=False)
@@ -83,6 +84,10 @@ class Samples:
     """The decimal mark with which a table of text was read; "" if it shows none, or both."""
     hidden: tuple[tuple[str, Column], ...] = ()
     """Columns that are no inputs, but may tell which rows belong to one person. Many words become a hash each."""
+    are_groups_files: bool = False
+    """Whether `groups` are the files of a folder."""
+    pooled_file: str = ""
+    """The name of a file that holds the rows of all other files again."""
 
     def __len__(self) -> int:
         if self.array is not None:
@@ -122,12 +127,19 @@ class ReadOptions:
     trained_decimal: str | None = None
     """For prediction: the decimal mark of the training, or "" if it is unknown. Other rows then decide no value."""
     person: str = ""
-    """The column that tells which rows belong to one person. Default: one with a name such as "patient_id"."""
+    """The column that tells which rows belong to one person. Default: one with a name such as "patient_id".
+
+    `EACH_ROW` declares that each row is another person, unless a column has that name.
+    """
     inputs: tuple[str, ...] | None = None
     """The only columns to learn from. Default: all but those that may be ids, names or free text."""
     trained_moments: tuple[tuple[str, float, float], ...] = ()
     """For prediction: name, centre and scale of each column of numbers. They stand in for an unknown decimal mark."""
     splits_rows: bool = False
-    """Whether single rows are held out for the test, although `person` is set."""
+    """Whether single rows are held out for the test, although a column identifies the person."""
     screens_as_sites: bool = False
     """Whether a simulation has exactly the columns, categories and classes on which deployed sites would agree."""
+    encoding: str = ""
+    """The encoding of text tables. Default: UTF-8."""
+    test_files: bool | None = None
+    """Whether a folder's files with names such as north_test.csv are its test set. None refuses a name in doubt."""

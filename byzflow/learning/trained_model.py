@@ -125,16 +125,23 @@ class TrainedModel:
         return np.array(self.classes, dtype=object).take(scores.argmax(1).cpu().numpy())
 
     def read(
-        self, path: str | PathLike[str], header: bool | None = None, decimal: str = "", *, keep: Sequence[str] = ()
+        self,
+        path: str | PathLike[str],
+        header: bool | None = None,
+        decimal: str = "",
+        *,
+        keep: Sequence[str] = (),
+        encoding: str = "",
     ) -> Samples:
         """Return all samples of a file or folder, with their labels if it has some; of an archive, its test set.
 
         `keep` names columns of a table, such as ids. The result has their cells as text, in `kept`.
+        `encoding` is that of a text table, by default UTF-8.
         """
         path = Path(path)
         if not path.exists():
             raise DataError(f"there is no file {path}")
-        options = ReadOptions(header=header, decimal=decimal, labelled=False, keep=tuple(keep))
+        options = ReadOptions(header=header, decimal=decimal, labelled=False, keep=tuple(keep), encoding=encoding)
         options = replace(self.description.adapt_read_options(options), trained_decimal=self._decimal)
         samples, test = read_raw(path, replace(options, trained_moments=_list_moments(self.description)))
         if samples.columns:
@@ -196,11 +203,11 @@ def load_model(
     return model
 
 
-def detect_decimal(description: Description | None, path: Path, header: bool | None) -> str:
+def detect_decimal(description: Description | None, path: Path, options: ReadOptions) -> str:
     """Return the decimal mark with which a run reads its table; "" if there is no table, or it shows no single mark."""
     if description is not None and description.columns and path.exists():
         with suppress(DataError):  # a node may leave out columns that it cannot read
-            return read_raw(path, description.adapt_read_options(ReadOptions(header=header)))[0].decimal
+            return read_raw(path, description.adapt_read_options(options))[0].decimal
     return ""
 
 

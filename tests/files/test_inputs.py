@@ -47,10 +47,15 @@ def load_and_check_config(name: str) -> Config:
     return settings
 
 
-@pytest.mark.parametrize("name", ["right.toml", "byte_order_mark.toml", "powershell_utf16.toml"])
-def test_a_configuration_in_any_encoding_of_unicode(name: str) -> None:
+@pytest.mark.parametrize("name", ["right.toml", "byte_order_mark.toml"])
+def test_a_configuration_is_utf_8(name: str) -> None:
     settings = load_and_check_config(name)
     assert (settings.federation.rounds, settings.nodes.count, settings.nodes.byzantine) == (3, 10, 3)
+
+
+def test_a_configuration_in_another_encoding_is_refused() -> None:
+    with pytest.raises(SpecError, match="not UTF-8: save"):
+        load_and_check_config("powershell_utf16.toml")
 
 
 def test_loosely_written_input_is_understood() -> None:

@@ -112,7 +112,7 @@ def test_a_rare_class_is_counted_and_has_its_recall():
     [
         (("a_space_for_missing.csv",), "4 missing values"),
         (("no_names_words.csv", 'data.label="3"', "data.min_rows=1"), "80 samples of 10 numbers"),
-        (("windows_1252.csv",), "Zürich, Genève"),
+        (("windows_1252.csv", "data.encoding=cp1252"), "Zürich, Genève"),
     ],
     ids=str,
 )

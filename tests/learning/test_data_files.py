@@ -55,11 +55,11 @@ DECIMAL_COMMA_ROWS = [[cell.replace(".", ",") for cell in row] for row in ROWS]
         format_csv(),
         format_csv().replace("\n", "\r\n"),
         "\ufeff" + format_csv(";", DECIMAL_COMMA_ROWS),
-        format_csv("\t").encode("utf-16"),
+        format_csv("\t"),
         "Pets of 2026;;;\n\n" + format_csv(";", DECIMAL_COMMA_ROWS),
         format_csv("|"),
     ],
-    ids=["plain", "windows", "german excel", "excel's unicode text", "title", "bars"],
+    ids=["plain", "windows", "german excel", "tabs", "title", "bars"],
 )
 def test_a_table_as_spreadsheets_save_it(tmp_path: Path, text: str | bytes) -> None:
     plain = load_file(write_file(tmp_path, format_csv(), "plain.csv"), label="kind")

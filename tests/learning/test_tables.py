@@ -56,12 +56,9 @@ def format_table_with_column(values, separator="\t", name="x"):
 @pytest.mark.parametrize(
     "content",
     [
-        PLAIN_CSV.replace("\n", "\r\n").encode("cp1252"),
-        PLAIN_CSV.replace("\n", "\r").encode("mac-roman"),
+        PLAIN_CSV.replace("\n", "\r\n"),
+        PLAIN_CSV.replace("\n", "\r"),
         PLAIN_CSV.encode("utf-8-sig"),
-        PLAIN_CSV.encode("utf-16"),
-        PLAIN_CSV.encode("utf-16-be"),
-        PLAIN_CSV.encode("utf-32"),
         gzip.compress(PLAIN_CSV.encode(), mtime=0),
         bz2.compress(PLAIN_CSV.encode()),
         lzma.compress(PLAIN_CSV.encode()),
@@ -255,7 +252,7 @@ def test_names_of_columns(table_reader, text, options, names, rows):
         (PLAIN_CSV.replace("46", "Page 2\n46"), "t.csv", r"line 4:.*3 cells, got 1"),
         (PLAIN_CSV.replace("Bern,ill", 'Bern,"ill'), "t.csv", "line 3: a quote"),
         (PLAIN_CSV.replace("well", "w" * 200_000), "t.csv", "a class of 200,000 characters"),
-        (PLAIN_CSV.replace("Zürich", "Москва").encode("cp1251"), "t.csv", 'line 2: is not UTF-8.*"CSV UTF-8"'),
+        (PLAIN_CSV.replace("Zürich", "Москва").encode("cp1251"), "t.csv", 'is not UTF-8.*"CSV UTF-8"'),
         (gzip.compress(PLAIN_CSV.encode(), mtime=0)[:-12], "t.csv.gz", "cannot be read"),
         ("", "t.csv", "is empty"),
         ("version https://git-lfs.github.com/spec/v1\n", "t.parquet", "git lfs pull"),

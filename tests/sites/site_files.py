@@ -12,9 +12,10 @@ from click.testing import CliRunner
 
 from byzflow.cli import group
 from byzflow.config import config
-from tests.sites.site_runs import SITES_FOLDER
+from tests.sites.site_runs import DEFAULT_KEYS
 
 PRIVATE_MARKERS = re.compile(rb"zqzq|(?<![\w.])(7654|8642\d)(?!\w)")  # no chance part of weights or digests
+ROW_IS_PERSON = "data.person=row"
 
 
 def write_site_csv(path: Path, rows: int, **columns: Callable[[int], Any]) -> Path:
@@ -40,9 +41,9 @@ def read_files(folder: Path) -> list[bytes]:
 
 
 def load_site_config(file: Path, *overrides: str) -> config.Config:
-    return config.load(SITES_FOLDER / "sites.toml", [f"data.name={file}", *overrides])
+    return config.load(DEFAULT_KEYS, [f"data.name={file}", *overrides])
 
 
 def invoke_with_site_config(command: str, *words: Any, settings: Sequence[str] = ()) -> Any:
     options = [word for setting in settings for word in ("--set", setting)]
-    return CliRunner().invoke(group, [command, str(SITES_FOLDER / "sites.toml"), *map(str, words), *options])
+    return CliRunner().invoke(group, [command, str(DEFAULT_KEYS), *map(str, words), *options])

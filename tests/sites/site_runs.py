@@ -14,12 +14,15 @@ from byzflow.federation.processes.process_roles import make_process
 from tests.ports import free_port
 
 SITES_FOLDER = Path(__file__).parents[1] / "data" / "inputs" / "tables" / "sites"
+DEFAULT_KEYS = SITES_FOLDER / "default_keys.toml"
+"""As sites.toml, but without `data.person`."""
 
 
 class SiteRun:
     """The run of sites.toml with further settings. `lines` has the log of each node."""
 
-    def __init__(self, folder: Path, *overrides: str, peers: int = 0) -> None:
+    def __init__(self, folder: Path, *overrides: str, peers: int = 0, file: Path = SITES_FOLDER / "sites.toml") -> None:
+        self.file = file
         self.model = folder / "model.safetensors"
         self.overrides = [f"server.port={free_port()}", f"model.file={self.model}", "federation.patience=300"]
         for node in range(peers):
@@ -29,9 +32,7 @@ class SiteRun:
 
     def process(self, node: Any, file: str | Path, *overrides: str, **options: Any) -> NodeProcess:
         """Return the process of a node that reads this data file, without starting it."""
-        settings = config.load(
-            SITES_FOLDER / "sites.toml", [*self.overrides, f"data.name={SITES_FOLDER / file}", *overrides]
-        )
+        settings = config.load(self.file, [*self.overrides, f"data.name={SITES_FOLDER / file}", *overrides])
         deployment = deploy(settings, schemas.resolve_topology(settings))
         return make_process(deployment, node, say=self.lines.setdefault(node, []).append, **options)
 

@@ -19,7 +19,7 @@ from byzflow.federation.processes.description_agreement import Agreement
 from byzflow.learning import load_model
 from byzflow.learning.description.schema import Description
 from tests.federation.remote_runs import create_trusted_keys, wait_until
-from tests.sites.site_runs import SITES_FOLDER, SiteRun, run_processes_to_end
+from tests.sites.site_runs import DEFAULT_KEYS, SITES_FOLDER, SiteRun, run_processes_to_end
 
 pytestmark = pytest.mark.medium
 
@@ -224,7 +224,9 @@ def test_sites_agree_on_the_size_and_colours_of_images(tmp_path: Path) -> None:
             (folder := tmp_path / str(site) / ("dark", "light")[number % 2]).mkdir(parents=True, exist_ok=True)
             pixels = rng.integers(0, 60, shape) + 190 * (number % 2)
             Image.fromarray(pixels.astype(np.uint8)).save(folder / f"{number}.png")
-    sites = SiteRun(tmp_path, "federation.rounds=10", "data.label=''", "model.name=cnn", "training.lr=0.03")
+    sites = SiteRun(
+        tmp_path, "federation.rounds=10", "data.label=''", "model.name=cnn", "training.lr=0.03", file=DEFAULT_KEYS
+    )
     sites.run({"server": "nowhere", 0: tmp_path / "0", 1: tmp_path / "1"})
     model = load_model(sites.model)
     assert model.description.shape == (3, 8, 8)

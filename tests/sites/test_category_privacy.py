@@ -23,13 +23,14 @@ from byzflow.learning import load_model
 from byzflow.learning.description.claims import merge_claims
 from byzflow.learning.description.schema import Description
 from tests.sites.site_files import (
+    ROW_IS_PERSON,
     find_private_markers,
     invoke_with_site_config,
     load_site_config,
     read_files,
     write_site_csv,
 )
-from tests.sites.site_runs import SiteRun
+from tests.sites.site_runs import DEFAULT_KEYS, SiteRun
 
 HEADERS = {
     "English": ("patient_id", "pt_name", "NHS number", "BRTHDT", "postcode", "job"),
@@ -83,7 +84,7 @@ def test_no_marker_enters_a_description(
 ) -> None:
     header = HEADERS[language]
     files = [write_visits(tmp_path / f"{site}.csv", header, visits, 16, columns) for site in "ab"]
-    agreed = merge_claims([make_site_claim(file) for file in files], 0)
+    agreed = merge_claims([make_site_claim(file, f"data.person={header[columns][0]}") for file in files], 0)
     simulated = describe_simulated_data(tmp_path, *SITES_BY_FILE)
     pooled = describe_simulated_data(files[0])
     assert find_private_markers(agreed.to_json(), simulated.to_json(), pooled.to_json(), caplog.text) == []
@@ -107,7 +108,12 @@ def test_no_marker_enters_the_claim_of_an_unusual_site(
     tmp_path: Path, language: str, people: int, visits: int, columns: slice
 ) -> None:
     file = write_visits(tmp_path / "a.csv", HEADERS[language], visits, people, columns)
-    assert find_private_markers(make_site_claim(file).to_json()) == []
+    if language == "English" and not columns.start:
+        assert find_private_markers(make_site_claim(file).to_json()) == []
+        return
+    with pytest.raises(ByzflowError, match=r"no column identifies a person.*data\.person.*data\.inputs") as refusal:
+        make_site_claim(file)
+    assert find_private_markers(str(refusal.value)) == []
 
 
 @pytest.mark.medium
@@ -119,7 +125,8 @@ def test_no_marker_leaves_by_node_or_run(
     files = [write_visits(tmp_path / "data" / f"{site}.csv", HEADERS[language], 5, 30, columns) for site in "abc"]
     (out := tmp_path / "out").mkdir()
     settings = ["federation.rounds=2", "model.name=softmax", "nodes.count=3"]
-    sites = SiteRun(out, *settings, f"federation.checkpoint={out / 'saved'}")
+    person = [f"data.person={HEADERS[language][1]}"] if columns.start else []
+    sites = SiteRun(out, *settings, *person, f"federation.checkpoint={out / 'saved'}", file=DEFAULT_KEYS)
     sites.run({"server": "nowhere.csv", **dict(enumerate(files))})
     settings += [f"data.name={files[0].parent}", "data.partition=column:file", f"model.file={out / 'run.safetensors'}"]
     result = invoke_with_site_config("run", settings=settings)
@@ -127,8 +134,6 @@ def test_no_marker_leaves_by_node_or_run(
     log_lines = [line for lines in sites.lines.values() for line in lines]
     assert find_private_markers(result.output, caplog.text, *log_lines, *read_files(out)) == []
     assert get_categories(load_model(sites.model).description) == {HEADERS[language][5]: ("clerk", "cook")}
-    if columns.start:
-        assert any("withhold" in line and HEADERS[language][1] in line for line in sites.lines["server"])
     assert any(HEADERS[language][1] in message for message in caplog.messages if "withheld" in message)
 
 
@@ -189,25 +194,25 @@ def test_a_word_of_many_people_is_a_category(tmp_path: Path, caplog: pytest.LogC
 
     large = write_site_csv(tmp_path / "large.csv", 50 * len(words), x=choose_word)
     small = write_site_csv(tmp_path / "small.csv", 5 * len(words), x=choose_word, patient_id=lambda row: f"P{row:04}")
-    for file in (large, small):
+    for file, settings in ((large, [ROW_IS_PERSON]), (small, [])):
         assert (
-            set(get_categories(make_site_claim(file))["x"])
-            == set(get_categories(describe_simulated_data(file))["x"])
+            set(get_categories(make_site_claim(file, *settings))["x"])
+            == set(get_categories(describe_simulated_data(file, *settings))["x"])
             == set(words)
         )
     assert not caplog.text
 
 
-def test_a_site_withholds_what_it_cannot_tell_and_a_key_keeps_it(
+def test_a_site_refuses_what_it_cannot_count_and_a_key_keeps_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = write_site_csv(
         tmp_path / "a.csv", 120, town=lambda row: f"town {encode_as_letters(row % 12)}", visit_id=lambda row: row
     )
-    assert "town" not in get_categories(make_site_claim(file))
-    (warning,) = caplog.messages
-    assert "column town" in warning
-    assert "data.inputs" in warning
+    with pytest.raises(ByzflowError, match="column ward, town"):
+        make_site_claim(file)
+    assert len(get_categories(make_site_claim(file, ROW_IS_PERSON))["town"]) == 12
+    assert not caplog.text
     assert len(get_categories(describe_simulated_data(file))["town"]) == 12  # no site is simulated
     assert "column town" in caplog.messages[-1]
     caplog.clear()
@@ -231,7 +236,7 @@ def test_a_site_withholds_what_it_cannot_tell_and_a_key_keeps_it(
 def test_a_dropped_category_gives_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, name: str, cell: Callable[[int], Any]
 ) -> None:
-    file = write_site_csv(tmp_path / "a.csv", 600, **{name: cell})
+    file = write_site_csv(tmp_path / "a.csv", 600, ward=lambda row: row % 7 / 2, **{name: cell})
     for describe in (make_site_claim, describe_simulated_data):
         caplog.clear()
         assert not {column.name: column.width for column in describe(file).columns}[name]
@@ -242,7 +247,10 @@ def test_a_dropped_category_gives_a_warning(
 
 @pytest.mark.parametrize("people", [1, 3])
 def test_a_site_of_few_clients_still_describes_their_visits(tmp_path: Path, people: int) -> None:
-    description = make_site_claim(write_site_csv(tmp_path / "a.csv", 60, client_id=lambda row: 1 + row * people // 60))
+    file = write_site_csv(tmp_path / "a.csv", 60, client_id=lambda row: 1 + row * people // 60)
+    with pytest.raises(ByzflowError, match="column ward"):
+        make_site_claim(file)
+    description = make_site_claim(file, 'data.inputs=["age", "ward"]')
     assert description.label.classes == ("no", "yes")
     assert [column.name for column in description.columns if column.centre or column.words] == ["age", "ward"]
 
@@ -254,10 +262,12 @@ def test_run_takes_the_words_and_the_reference_of_the_nodes(tmp_path: Path) -> N
         columns = {"arm": arms.__getitem__, "town": lambda row: encode_as_letters(start + row % 30)}
         return write_site_csv(tmp_path / f"{site}.csv", len(arms), **columns)
 
-    agreed = get_categories(
-        merge_claims([make_site_claim(write_trial_site("a", 0)), make_site_claim(write_trial_site("b", 25))], 0)
-    )
-    assert get_categories(describe_simulated_data(tmp_path, *SITES_BY_FILE, "data.screening=sites")) == agreed
+    files = [write_trial_site("a", 0), write_trial_site("b", 25)]
+    agreed = get_categories(merge_claims([make_site_claim(file, ROW_IS_PERSON) for file in files], 0))
+    as_sites = *SITES_BY_FILE, "data.screening=sites"
+    assert get_categories(describe_simulated_data(tmp_path, *as_sites, ROW_IS_PERSON)) == agreed
+    with pytest.raises(ByzflowError, match="column ward, arm, town"):
+        describe_simulated_data(tmp_path, *as_sites)
     assert (agreed["arm"], len(agreed["town"])) == (("drug", "placebo"), 50)
 
 
@@ -366,7 +376,10 @@ def test_sites_that_can_name_no_class_are_simulated_together(tmp_path: Path, cap
 @pytest.mark.parametrize("columns", [slice(None, None, 5), slice(5, 6)], ids=["with an id", "without"])
 def test_a_raised_min_rows_counts_rows_unless_the_person_is_named(tmp_path: Path, columns: slice) -> None:
     file = write_visits(tmp_path / "a.csv", HEADERS["English"], visits=10, columns=columns)
-    assert set(get_categories(make_site_claim(file, "data.min_rows=50"))["job"]) == {"cook", "clerk"}
+    assert set(get_categories(make_site_claim(file, "data.min_rows=50", 'data.inputs=["job"]'))["job"]) == {
+        "cook",
+        "clerk",
+    }
 
 
 def test_min_rows_counts_the_people_of_a_named_column(tmp_path: Path) -> None:
@@ -391,10 +404,8 @@ def test_a_warning_tells_of_a_class_that_is_rare_at_each_site(tmp_path: Path, ca
         write_site_csv(tmp_path / f"{site}.csv", 40, outcome=lambda row: "fraud" if row < 4 else "usual")
     assert describe_simulated_data(tmp_path, *SITES_BY_FILE).label.classes == ("fraud", "usual")
     assert re.search(r"column outcome .*would withhold", caplog.text)
-    assert describe_simulated_data(tmp_path, *SITES_BY_FILE, "data.screening=sites").label.classes == (
-        "usual",
-        "(rare)",
-    )
+    as_sites = describe_simulated_data(tmp_path, *SITES_BY_FILE, "data.screening=sites", ROW_IS_PERSON)
+    assert as_sites.label.classes == ("usual", "(rare)")
     assert "column outcome is withheld" in caplog.text
 
 
@@ -408,10 +419,8 @@ def test_a_warning_tells_of_a_class_that_is_rare_at_each_site(tmp_path: Path, ca
     ids=["in order", "seldom", "misspelt"],
 )
 def test_one_client_names_the_classes_between_which_it_changes(tmp_path: Path, outcome: Any, classes: Any) -> None:
-    assert (
-        make_site_claim(write_site_csv(tmp_path / "a.csv", 200, client_id=lambda row: 3, outcome=outcome)).label.classes
-        == classes
-    )
+    file = write_site_csv(tmp_path / "a.csv", 200, client_id=lambda row: 3, outcome=outcome)
+    assert make_site_claim(file, 'data.inputs=["age"]').label.classes == classes
 
 
 def test_run_uses_what_sites_withhold_for_few_rows_alone(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -419,9 +428,9 @@ def test_run_uses_what_sites_withhold_for_few_rows_alone(tmp_path: Path, caplog:
         columns = {"month": lambda row: MONTHS[row % 12], "dose": lambda row: row + 0.5 if row < 4 else ""}
         write_site_csv(tmp_path / f"{site}.csv", 120, **columns)
     assert describe_simulated_data(tmp_path, *SITES_BY_FILE).shape == (16,)
-    assert re.search(r"column month, dose .*would withhold", caplog.text)
+    assert re.search(r"column dose .*would withhold", caplog.text)
     assert "is withheld" not in caplog.text
-    assert describe_simulated_data(tmp_path, *SITES_BY_FILE, "data.screening=sites").shape == (3,)
+    assert describe_simulated_data(tmp_path, *SITES_BY_FILE, "data.screening=sites", ROW_IS_PERSON).shape == (15,)
 
 
 def test_a_long_list_of_names_is_dropped_and_not_cut(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -430,7 +439,7 @@ def test_a_long_list_of_names_is_dropped_and_not_cut(tmp_path: Path, caplog: pyt
             tmp_path / f"{site}.csv", 600, Resident=lambda row, site=site: f"Zqzq{site} M{encode_as_letters(row // 30)}"
         )
     assert find_private_markers(describe_simulated_data(tmp_path, *SITES_BY_FILE).to_json(), caplog.text) == []
-    assert "deployed sites would share them" in caplog.text
+    assert "look like people" in caplog.text
     assert "Resident" in get_categories(
         describe_simulated_data(tmp_path, *SITES_BY_FILE, 'data.inputs=["age", "Resident"]')
     )

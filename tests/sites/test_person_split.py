@@ -1,6 +1,10 @@
-"""With `data.person`, nobody is in both the training data and held-out data."""
+"""If a column identifies the person, nobody is in both the training data and held-out data."""
 
 import json
+import os
+import random
+import subprocess
+import sys
 
 import pytest
 import torch
@@ -33,11 +37,11 @@ def collect_distinct_ages(x):
 
 @pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("partition", ["iid", "column:file"])
-@pytest.mark.parametrize("seed", range(3))
-def test_each_person_is_in_one_set(tmp_path, caplog, partition, seed):
+@pytest.mark.parametrize(("seed", "key"), [(0, PERSON), (1, "data.min_rows=5"), (2, "data.min_rows=1")])
+def test_each_person_is_in_one_set(tmp_path, caplog, partition, seed, key):
     write_patient_tables(tmp_path, [range(40), range(30, 79), [79]])  # ten people visit two sites
     settings = f"data.partition={partition}", f"federation.seed={seed}", "data.validation=0.2"
-    split, held = load_with_holdouts(load_site_config(tmp_path, PERSON, *settings))
+    split, held = load_with_holdouts(load_site_config(tmp_path, key, *settings))
     train_to_metrics, validation, test = map(
         collect_distinct_ages, (split.train_x, held["validation"][0], split.test_x)
     )
@@ -61,25 +65,70 @@ def test_no_node_trains_on_the_local_test_people_of_another(tmp_path):
         assert not trained & collect_distinct_ages(node["test"][0])
 
 
-def test_a_deployed_site_splits_by_person(tmp_path):
+@pytest.mark.parametrize("keys", [[PERSON], []], ids=["declared", "recognized"])
+@pytest.mark.parametrize("began_with", [[], ["data.split=rows"]], ids=["people", "rows"])
+def test_a_deployed_site_splits_as_its_run_began(tmp_path, keys, began_with):
     write_patient_tables(tmp_path, [range(20)])
-    config = load_site_config(tmp_path / "0.csv", PERSON)
-    agreed = merge_claims([make_claim(config, config.data.name)], 0)
-    split = Learners.load(resolve_config(config, "star", agreed)).split
-    assert (len(collect_distinct_ages(split.train_x)), len(collect_distinct_ages(split.test_x))) == (15, 5)
+    file = tmp_path / "0.csv"
+    agreed = merge_claims([make_claim(load_site_config(file, *keys, *began_with), str(file))], 0)
+    split = Learners.load(resolve_config(load_site_config(file, *keys), "star", agreed)).split
+    train, test = map(collect_distinct_ages, (split.train_x, split.test_x))
+    assert train & test if began_with else (len(train), len(test)) == (15, 5)
+
+
+@pytest.mark.parametrize("spell", [str, "P{}".format], ids=["numbers", "words"])
+@pytest.mark.parametrize("people", [40, 1100])  # the reader keeps only hashes of so many ids
+def test_the_stored_description_gives_the_same_split(tmp_path, spell, people):
+    ids = ["NA" if person % 9 == 0 else spell(person * 7919 % 10007) for person in range(people)]
+    file = write_site_csv(tmp_path / "a.csv", 2 * people, patient_id=lambda row: ids[row // 2])
+    config = load_site_config(file, "data.partition=iid")
+    first = load_split(config)
+    assert load_split(config, first.description).test_x.equal(first.test_x)
+
+
+@pytest.mark.slow
+def test_each_process_holds_out_the_same_of_many_people(tmp_path):
+    file = write_site_csv(tmp_path / "a.csv", 2200, patient_id=lambda row: f"P{row // 2}")
+    program = f"""
+from byzflow.learning.data_files import load_file
+from byzflow.learning.samples import ReadOptions
+print(load_file({str(file)!r}, label="outcome", options=ReadOptions(person="patient_id")).test_x.tolist())
+"""
+    command = [sys.executable, "-c", program]
+    first, second = (subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": seed}) for seed in "12")
+    assert first == second
 
 
 def test_people_with_one_row_keep_the_split_of_rows(tmp_path, caplog):
     write_patient_tables(tmp_path, [range(40), range(40, 80)], visits=1)
-    by_person, by_rows = (load_split(load_site_config(tmp_path, BY_FILE, *keys)) for keys in ([PERSON], []))
+    by_person, by_rows = (load_split(load_site_config(tmp_path, BY_FILE, *keys)) for keys in ([], ["data.split=rows"]))
     assert by_person.train_x.equal(by_rows.train_x)
     assert not caplog.text
 
 
 @pytest.mark.parametrize(
+    ("first_ids", "has_own_label", "is_one_person"),
+    [((0, 0, 0), False, False), ((0, 0, 0), True, True), ((0, 20, 40), False, True)],
+    ids=["each site counts from 0", "the label follows the id", "some people visit several sites"],
+)
+def test_equal_ids_at_several_sites(tmp_path, first_ids, has_own_label, is_one_person):
+    rng = random.Random(0)
+    for site, first in enumerate(first_ids):
+        ids = range(first, first + 60 + site)
+        labels = [person % 2 if has_own_label else rng.randrange(2) for person in ids]
+        columns = {"patient_id": [f"P{person}" for person in ids], "age": [20.5 + person for person in ids]}
+        columns["outcome"] = labels
+        write_site_csv(
+            tmp_path / f"{site}.csv", len(ids), **{name: cells.__getitem__ for name, cells in columns.items()}
+        )
+    split = load_split(load_site_config(tmp_path, BY_FILE))
+    assert collect_distinct_ages(split.train_x).isdisjoint(collect_distinct_ages(split.test_x)) == is_one_person
+
+
+@pytest.mark.parametrize(
     ("settings", "step"),
     [
-        ([BY_FILE], 'set data.person = "patient_id"'),
+        ([BY_FILE, "data.person=row"], "set data.person"),
         ([BY_FILE, PERSON, "data.split=rows"], 'data.split = "person"'),
         (["data.partition=column:patient_id", PERSON], "needs two people"),
     ],
@@ -93,9 +142,10 @@ def test_a_split_of_rows_warns_of_people_in_both_sets(tmp_path, caplog, settings
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("split", "other"), [("person", "rows"), ("rows", "person")])
-def test_a_run_keeps_its_split_over_two_restarts(tmp_path, split, other):
+@pytest.mark.parametrize("keys", [[PERSON], []], ids=["declared", "recognized"])
+def test_a_run_keeps_its_split_over_two_restarts(tmp_path, split, other, keys):
     write_patient_tables(tmp_path / "data", [range(20), range(20, 40)])
-    common = [f"data.name={tmp_path / 'data'}", BY_FILE, PERSON, "nodes.count=2", "model.name=softmax"]
+    common = [f"data.name={tmp_path / 'data'}", BY_FILE, *keys, "nodes.count=2", "model.name=softmax"]
     common.append(f"model.file={tmp_path / 'model.safetensors'}")
     saved = f"federation.checkpoint={tmp_path / 'saved'}", "federation.resume=true"
 
@@ -110,7 +160,7 @@ def test_a_run_keeps_its_split_over_two_restarts(tmp_path, split, other):
         resolve_config(load_site_config(tmp_path, *common, *saved, f"data.split={other}"), "star")
 
 
-@pytest.mark.parametrize("setting", ["data.split=rows", "data.screening=sites"])
+@pytest.mark.parametrize("setting", ["data.split=person", "data.screening=sites"])
 def test_a_key_without_an_effect_is_refused(tmp_path, setting):
     with pytest.raises(SpecError, match=setting.partition("=")[0]):
         load_split(load_site_config(write_site_csv(tmp_path / "a.csv", 40), "data.partition=iid", setting))

@@ -20,6 +20,7 @@ from byzflow.errors import DataError, ModelError
 from byzflow.learning import TrainedModel, load_model
 from byzflow.learning.description.schema import Description, Input, Label
 from byzflow.learning.readers import text_rows, text_tables
+from byzflow.learning.samples import ReadOptions
 from byzflow.learning.trained_model import detect_decimal, make_metadata, read_model_file
 from tests.tiers import weekly_case
 
@@ -91,9 +92,9 @@ def test_a_run_stores_the_form_of_its_numbers() -> None:
 
 def test_the_form_is_only_what_the_file_shows() -> None:
     description = save_and_load_linear_model(None).description
-    assert not detect_decimal(description, Path("absent.csv"), None)
+    assert not detect_decimal(description, Path("absent.csv"), ReadOptions())
     for row, mark in (("1;2", ""), ("1,5;2.5", ""), ("1.125;2", "."), ("1.125;2,5", ",")):
-        assert detect_decimal(description, Path(write_csv(f"pay;rate;ill\n{row};no\n")), None) == mark
+        assert detect_decimal(description, Path(write_csv(f"pay;rate;ill\n{row};no\n")), ReadOptions()) == mark
     with pytest.raises(ModelError, match="decimal must be"):
         save_and_load_linear_model("x")
 

@@ -16,7 +16,7 @@ import torch
 from byzflow import LearnerNode
 from byzflow.config.build import make_plan
 from byzflow.config.data import load_split, make_claim
-from byzflow.errors import DataError
+from byzflow.errors import DataError, SpecError
 from byzflow.experiments.corrections import describe_corrected_runs
 from byzflow.experiments.store import Result
 from byzflow.federation.processes import description_agreement
@@ -27,13 +27,14 @@ from byzflow.learning.readers.personal_columns import explain_if_personal
 from byzflow.learning.samples import Numbers, Words
 from byzflow.transport.socket_link import SocketLink
 from tests.sites.site_files import (
+    ROW_IS_PERSON,
     find_private_markers,
     invoke_with_site_config,
     load_site_config,
     read_files,
     write_site_csv,
 )
-from tests.sites.site_runs import SITES_FOLDER, SiteRun
+from tests.sites.site_runs import DEFAULT_KEYS, SITES_FOLDER, SiteRun
 
 SETTINGS = ("federation.rounds=2", "model.name=softmax", "nodes.count=3")
 
@@ -44,11 +45,11 @@ def write_sites_with_private_cells(folder: Path) -> list[Path]:
         write_site_csv(
             folder / f"{site}.csv",
             rows,
-            patient_id=lambda row: f"zqzq{'abcdef'[row // 20]}",
+            patient_id=lambda row: f"zqzq{'abcdefghijklmno'[row // 4]}",
             case_no=lambda row: 86420 + row // 30,
             ref=lambda row, site=site: f"ZQZQ{site}-{row // 6:03}",
-            contact=lambda row: f"zqzq{row // 20}@example.org",
-            extra=lambda row: "zqzq wants to go home" if row % 6 == 0 else "",
+            contact=lambda row: f"zqzq{row // 16}@example.org",
+            extra=lambda row: "zqzq wants to go home" if row < 16 else "",
             job=lambda row, site=site: f"zqzqjob{site}" if row < 4 else ("cook", "clerk")[row % 3 > 0],
             marker=lambda row, site=site: 7654.25 if (site, row) == (0, 1) else "",
             outcome=lambda row, site=site: "zqzqclass" if (site, row) == (0, 7) else ("no", "yes")[row % 2],
@@ -75,7 +76,7 @@ def test_no_marker_leaves_a_node(
     files: dict[Any, Any] = dict(enumerate(write_sites_with_private_cells(tmp_path / "data")))
     (out := tmp_path / "out").mkdir()
     more = ["federation.topology=full"] if peers else [f"federation.checkpoint={out}", "aggregation.aggregator=median"]
-    sites = SiteRun(out, *SETTINGS, f"aggregation.f={f}", *more, peers=peers)
+    sites = SiteRun(out, *SETTINGS, f"aggregation.f={f}", *more, peers=peers, file=DEFAULT_KEYS)
     outcomes = sites.run(files if peers else files | {"server": "nowhere.csv"})
     log_lines = [line for lines in sites.lines.values() for line in lines]
     assert outcomes[2].rounds == 2
@@ -107,7 +108,7 @@ def test_no_marker_enters_the_output_of_run_or_describe(tmp_path: Path, caplog: 
 
 def test_describe_prints_the_bytes_of_the_claim_and_the_key_sets_the_rows(tmp_path: Path) -> None:
     file = write_sites_with_private_cells(tmp_path)[0]
-    process = SiteRun(tmp_path).process(0, file)
+    process = SiteRun(tmp_path, file=DEFAULT_KEYS).process(0, file)
     assert (
         invoke_with_site_config("describe", file, "--claim", "--json").stdout.strip().encode() == process._own.to_json()
     )
@@ -121,7 +122,7 @@ def test_describe_prints_the_bytes_of_the_claim_and_the_key_sets_the_rows(tmp_pa
 def test_tiny_sites_take_the_description_of_one_large_site(tmp_path: Path, f: int, task: str) -> None:
     label = {"outcome": lambda row: 1.5 * row} if task == "regression" else {}
     files = [write_site_csv(tmp_path / f"{site}.csv", rows, **label) for site, rows in enumerate((40, 3, 3))]
-    claims = [make_claim(load_site_config(file, f"data.task={task}"), str(file)) for file in files]
+    claims = [make_claim(load_site_config(file, f"data.task={task}", ROW_IS_PERSON), str(file)) for file in files]
     assert not any(part.centre or getattr(part, "words", ()) for part in (claims[1].label, *claims[1].columns))
     description = merge_claims(claims, f)
     assert description == merge_claims(claims[:1], 0)
@@ -142,19 +143,19 @@ def test_tiny_sites_take_the_description_of_one_large_site(tmp_path: Path, f: in
 )
 def test_a_common_class_tells_the_name_of_its_opposite(tmp_path: Path, rows, common, rare, claimed) -> None:
     file = write_site_csv(tmp_path / "a.csv", rows, outcome=lambda row: rare if row < 2 else common)
-    assert make_claim(load_site_config(file), str(file)).label.classes == claimed
+    assert make_claim(load_site_config(file, ROW_IS_PERSON), str(file)).label.classes == claimed
 
 
 def test_a_site_of_two_rows_trains_on_both(tmp_path: Path) -> None:
     large, tiny = write_site_csv(tmp_path / "a.csv", 40), write_site_csv(tmp_path / "b.csv", 2)
-    description = merge_claims([make_claim(load_site_config(large), str(large))], 0)
+    description = merge_claims([make_claim(load_site_config(large, ROW_IS_PERSON), str(large))], 0)
     split = load_split(load_site_config(tiny), description)
     assert (len(split.train_y), len(split.test_y)) == (2, 0)
 
 
 def test_a_class_that_is_rare_at_all_sites_keeps_its_rows(tmp_path: Path) -> None:
     file = write_site_csv(tmp_path / "a.csv", 40, outcome=lambda row: "ill" if row < 3 else "well")
-    settings = load_site_config(file, "data.test_share=0")
+    settings = load_site_config(file, "data.test_share=0", ROW_IS_PERSON)
     description = merge_claims([make_claim(settings, str(file))] * 3, 1)
     assert description.label.classes == ("well", "(rare)")
     assert load_split(settings, description).train_y.bincount().tolist() == [37, 3]
@@ -239,9 +240,17 @@ def test_stored_runs_change_only_with_ids_or_rare_values(tmp_path: Path) -> None
     assert not describe_corrected_runs(runs, {"": Result([], 1.0, "")})
 
 
-def test_whole_prices_name_the_task(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    load_split(load_site_config(write_site_csv(tmp_path / "a.csv", 200, outcome=lambda row: 500 + 7 * (row % 40))))
-    assert "data.task" in caplog.text
+def test_whole_prices_need_the_task_and_numbered_classes_do_not(tmp_path: Path) -> None:
+    prices = write_site_csv(tmp_path / "a.csv", 200, outcome=lambda row: 500 + 7 * (row % 40))
+    with pytest.raises(SpecError, match=r"40 different whole numbers.*data\.task"):
+        load_split(load_site_config(prices))
+    with pytest.raises(SpecError, match=r"40 different whole numbers.*data\.task"):
+        make_claim(load_site_config(prices, ROW_IS_PERSON), str(prices))
+    assert load_split(load_site_config(prices, "data.task=classification")).classes == 40
+    assert load_split(load_site_config(prices, "data.task=regression")).target_scale
+    for first in (0, 1):
+        file = write_site_csv(tmp_path / f"{first}.csv", 200, outcome=lambda row, first=first: first + row % 40)
+        assert load_split(load_site_config(file)).classes == 40
 
 
 def test_describe_says_that_a_file_has_no_rows() -> None:

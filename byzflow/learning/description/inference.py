@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections import Counter
 from collections.abc import Sequence
@@ -30,7 +29,6 @@ from byzflow.learning.readers.columns import EXCLUDED_REASON, PERSON_REASON
 from byzflow.learning.readers.personal_columns import MIN_LONG_ID
 from byzflow.learning.samples import MAX_CLASSES, MAX_WORDS, Column, Numbers, ReadOptions, Samples, Words
 
-log = logging.getLogger("byzflow.data")
 Task = Literal["classification", "regression"]
 SIGNIFICANT_DIGITS = 4
 MIN_CLASS_LIMIT = 10  # a site with a handful of samples may have a class for each
@@ -278,5 +276,5 @@ def _describe_label(
         common = [*classes]
     is_numbered = classes.keys() <= {*map(str, range(len(classes) + 1))}
     if task is None and isinstance(samples.labels, Numbers) and len(classes) > MAX_WORDS // 2 and not is_numbered:
-        log.warning('%s has %d different numbers, each a class: %s, or "classification"', where, len(classes), step)
+        raise DataError(f'{where} has {len(classes)} different whole numbers: {step}, or "classification"')
     return Label(name=name, classes=(*sort_words(common), *[RARE] * (len(classes) - len(common))))

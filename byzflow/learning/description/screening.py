@@ -1,7 +1,7 @@
 """Decide which values of a table may enter a description: those that enough different people share.
 
-If the person is known, people are counted, and the spelling of a cell does not matter. If not, rows are counted, and a
-column whose words may belong to single people needs more of them. `data.inputs` ends that doubt.
+If the person is known, people are counted, and the spelling of a cell does not matter. If not, rows prove nothing. A
+deployed site then shares only the columns in `data.inputs`, and a simulation counts rows and looks for people.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from byzflow.errors import DataError
 from byzflow.learning.description.encoding import as_words
 from byzflow.learning.description.people import (
     MAX_PERSON_ROWS,
@@ -38,14 +39,13 @@ from byzflow.learning.readers.personal_columns import (
     has_full_names,
     is_id_name,
     is_person_name,
+    lists_people,
 )
-from byzflow.learning.samples import MIN_ROWS, Column, Numbers, ReadOptions, Samples, Words
+from byzflow.learning.samples import EACH_ROW, MIN_ROWS, Column, Numbers, ReadOptions, Samples, Words
 
 FEW_ROWS_REASON = "its values have fewer rows than data.min_rows"
 FEW_PEOPLE_REASON = "its values have fewer people than data.min_rows"
 POOLED_LABEL_REASON = "no site alone has data.min_rows people for a value of the label"
-# So many rows of a category seldom share a value of another column by chance.
-MIN_VISITS = 4
 _LIST_INPUTS = "if it is a category, list the columns to use in data.inputs"
 _STEPS = {
     FEW_ROWS_REASON: "to use them, lower data.min_rows",
@@ -76,10 +76,12 @@ class Screen:
         self._listed |= {fold_name(name) for name, kind in options.kinds if kind != "unused"}
         columns = {**samples.columns, **dict(samples.hidden)}
         self._keys = {name: Key(name, column) for name, column in columns.items()}
+        if self._declared == EACH_ROW and EACH_ROW not in map(fold_name, columns):
+            self._keys[EACH_ROW] = Key(EACH_ROW, Numbers(np.arange(len(samples))))
         self.reasons: dict[str, str] = dict(samples.unused)
         """By column, why all or some of its values are withheld. The methods add to it."""
         self.doubted: list[str] = []
-        """The columns that are used, although a site would withhold their words."""
+        """The columns that are used, although their words may belong to single people."""
         self.tied_words: dict[str, set[str]] = {}
         """By column, the words that other columns tie to a few people. That doubt rests on more than counts of rows."""
 
@@ -93,10 +95,26 @@ class Screen:
         return bool(self._ids or self._guessed_ids)
 
     def get_person_column(self) -> str:
-        """Return the column that is known to be the person, or ""."""
-        if not self._ids or not self.is_person_known:
-            return ""
-        return max(self._ids, key=lambda key: key.count).name
+        """Return the column that is declared or named as the person, or ""."""
+        ids = [key for key in self._ids if self.is_person_known or not _may_name_sites(key.name)]
+        return max(ids, key=lambda key: key.count).name if ids else ""
+
+    def check_words_countable(self) -> None:
+        """Raise DataError if words would be shared for their rows alone, which may all be those of one person."""
+        if self.get_person_column() or self._min_rows == 1:
+            return
+        names = []
+        for name, column in self._samples.columns.items():
+            if not isinstance(column, Words) or self.is_listed(name) or self.explain_if_unused(name):
+                continue
+            if (_count_rows(column) >= self._min_rows).any():
+                names.append(f"{name:.80}")
+        if names:
+            raise DataError(
+                f"the categories of column {', '.join(names)} may belong to single people, as no column identifies a "
+                f'person: set data.person to that column, or to "{EACH_ROW}" if each row is another person, or list '
+                "the columns to share in data.inputs"
+            )
 
     def is_listed(self, name: str) -> bool:
         return fold_name(name) in self._listed
@@ -112,9 +130,11 @@ class Screen:
         rows = _count_rows(column)
         has_rows = rows >= self._min_rows
         is_shared = has_rows & self._has_people(column)
-        doubts, counts_rows = self._find_tied_words(name, column, rows)
+        if self.get_person_column() and not self.is_person_known and not self.is_listed(name):
+            is_shared[:] = False  # the whole site has too few people
+        doubts = self._find_tied_words(name, column, rows)
         self.tied_words[name] = set(compress(column.words, doubts))
-        if counts_rows:
+        if not self.is_person_known and not self.is_listed(name):
             doubts |= self._find_doubts_by_rows(name, column, rows)
         is_certain = is_shared & ~doubts
         if (is_certain != is_shared).any():
@@ -134,10 +154,6 @@ class Screen:
             return set()
         for key in self._guessed_ids:
             is_spread = key.count_by_word(labels) >= self._min_people
-            if _holds_most_rows(is_spread, rows):
-                is_shared &= is_spread
-        if self._is_site and not self.is_person_known:
-            is_spread = ~self._find_words_of_few_values("", labels, rows)
             if _holds_most_rows(is_spread, rows):
                 is_shared &= is_spread
         return {word for word, is_kept in zip(labels.words, is_shared, strict=True) if not is_kept}
@@ -194,7 +210,7 @@ class Screen:
     def _is_named_id(self, key: Key) -> bool:
         if not is_person_name(key.name) or fold_name(key.name) in self._listed or not is_discrete(key.column):
             return False
-        if fold_name(key.name) == self._group and (self._is_site or "client" in self._group):  # it names the sites
+        if fold_name(key.name) == self._group and (self._is_site or _may_name_sites(key.name)):
             return False
         if not key.is_filled:
             return False
@@ -244,11 +260,8 @@ class Screen:
 
     def _behaves_like_id(self, candidate: Candidate) -> bool:
         key = candidate.key
-        if not key.is_filled:
+        if not key.is_filled or not key.has_many_even_values:
             return False
-        if not key.has_many_even_values:
-            is_tiny_site = self._is_site and key.sizes.max() <= 2 * MAX_PERSON_ROWS
-            return bool(is_tiny_site and isinstance(key.column, Words) and len(candidate.twins) >= 2)
         has_fine_follower = bool(candidate.twins) or any(other.count >= MIN_PEOPLE for other in candidate.followers)
         if not has_fine_follower and len(candidate.followers) < 2:  # one is usual: a job title tells the department
             return False
@@ -289,27 +302,14 @@ class Screen:
             people += [person for person in self._guessed_ids if isinstance(person.column, Words)]
         return any(person.is_twin(key) for person in people)
 
-    def _find_tied_words(self, name: str, column: Words, rows: NDArray[np.int64]) -> tuple[NDArray[np.bool_], bool]:
-        """Return for each word whether other columns suggest too few people, and whether rows must be counted too."""
-        is_listed = fold_name(name) in self._listed
+    def _find_tied_words(self, name: str, column: Words, rows: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Return for each word whether other columns suggest that too few people have it."""
         doubts = np.zeros(len(rows), bool)
-        is_spread_over_people = False
         for key in self._guessed_ids:
             people = key.count_by_word(column)
-            is_usual = _holds_most_rows(people >= self._min_people, rows)
-            if is_usual or not is_listed:
+            if _holds_most_rows(people >= self._min_people, rows) or not self.is_listed(name):
                 doubts |= self._find_words_of_few_people(key, people)
-            if is_usual and _holds_codes(key) and key.count >= max(MIN_PEOPLE, 2 * len(rows)):
-                is_spread_over_people = True
-        if self.is_person_known:
-            return doubts, False
-        if is_spread_over_people and not any(map(is_person_name, self._keys)):  # that name would refute the guess
-            return doubts, False
-        if self._is_site:
-            is_tied = self._find_words_of_few_values(name, column, rows)
-            if not is_listed or _holds_most_rows(~is_tied, rows):
-                doubts |= is_tied
-        return doubts, not is_listed
+        return doubts
 
     def _find_words_of_few_people(self, key: Key, people: NDArray[np.int64]) -> NDArray[np.bool_]:
         """Return for each word whether too few people have it, if this guessed id is the person."""
@@ -320,40 +320,24 @@ class Screen:
         return np.equal(people, 1)  # a word of a category may well belong to a few countries or products
 
     def _find_doubts_by_rows(self, name: str, column: Words, rows: NDArray[np.int64]) -> NDArray[np.bool_]:
-        may_be_few_people = rows < self._min_people * MAX_PERSON_ROWS
+        """Return for each word whether it has too few rows for a column that looks like ids or names."""
         is_small = rows <= MAX_PERSON_ROWS
-        if 2 * is_small.sum() >= len(rows) and explain_if_personal(name, column):
-            return may_be_few_people
-        if self._min_rows == 1:
-            return np.zeros(len(rows), bool)
-        is_long_list = len(rows) >= MAX_PERSON_ROWS and bool(explain_if_personal(name, column))
-        is_doubted = is_small.sum() >= MIN_PEOPLE or is_long_list or (len(rows) == 1 and self._may_be_one_person)
-        if is_doubted and self._is_site:
-            return may_be_few_people | is_long_list
-        if is_doubted and (rows >= self._min_rows).any():
+        looks_personal = bool(explain_if_personal(name, column))
+        if looks_personal and 2 * is_small.sum() >= len(rows):
+            return rows < self._min_people * MAX_PERSON_ROWS
+        is_long_list = looks_personal and len(rows) >= MAX_PERSON_ROWS
+        is_doubted = is_small.sum() >= MIN_PEOPLE or is_long_list or lists_people(name, column)
+        if is_doubted and self._min_rows > 1 and (rows >= self._min_rows).any():
             self.doubted.append(name)
         return np.zeros(len(rows), bool)
 
-    @cached_property
-    def _may_be_one_person(self) -> bool:
-        """Whether the table has few rows, and several columns with one word."""
-        words = [column.words for column in self._samples.columns.values() if isinstance(column, Words)]
-        return len(self._samples) <= MAX_PERSON_ROWS and [*map(len, words)].count(1) >= 2
 
-    def _find_words_of_few_values(self, name: str, column: Words, rows: NDArray[np.int64]) -> NDArray[np.bool_]:
-        """Return for each word whether its few rows have only a few values of a column that may be the person."""
-        is_tied = np.zeros(len(rows), bool)
-        for candidate in self._candidates:
-            key = candidate.key
-            if key.name == name or fold_name(key.name) in self._listed or not key.has_many_even_values:
-                continue
-            if not key.is_filled:
-                continue
-            values = key.count_by_word(column)
-            max_values = self._min_people - 1 if _holds_codes(key) else 1  # an age group has few ages
-            has_rows_of_people = (rows >= MIN_VISITS * values) & (rows <= MAX_PERSON_ROWS * values)
-            is_tied |= has_rows_of_people & (values <= max_values)
-        return is_tied
+def format_doubt(names: Collection[str]) -> str:
+    """Return the warning for the columns in `Screen.doubted`."""
+    return (
+        f"the model will store the categories of column {', '.join(names)}, which may belong to single people: "
+        "set data.person, or list the columns to use in data.inputs"
+    )
 
 
 def format_warnings(reasons: Mapping[str, str]) -> Iterator[str]:
@@ -366,6 +350,10 @@ def format_warnings(reasons: Mapping[str, str]) -> Iterator[str]:
         columns = "column" if len(names) == 1 else "each of the columns"
         cause = format_reason(reason)
         yield f"{columns} {', '.join(names)} is withheld, wholly or in part, as {cause}: {_STEPS[reason]}"
+
+
+def _may_name_sites(name: str) -> bool:
+    return "client" in fold_name(name)  # the clients of a federation are its sites
 
 
 def _count_rows(column: Words) -> NDArray[np.int64]:

@@ -25,7 +25,13 @@ from byzflow.learning.description.inference import (
 )
 from byzflow.learning.description.people import MAX_PERSON_ROWS
 from byzflow.learning.description.schema import RARE, Description, Input, Label, fold_name, sort_words
-from byzflow.learning.description.screening import FEW_PEOPLE_REASON, POOLED_LABEL_REASON, Screen, format_warnings
+from byzflow.learning.description.screening import (
+    FEW_PEOPLE_REASON,
+    POOLED_LABEL_REASON,
+    Screen,
+    format_doubt,
+    format_warnings,
+)
 from byzflow.learning.readers.columns import FILE_GROUP, MANY_WORDS_REASON, as_input, select_rows
 from byzflow.learning.readers.personal_columns import (
     explain_by_name,
@@ -36,7 +42,7 @@ from byzflow.learning.readers.personal_columns import (
     is_person_name,
     lists_people,
 )
-from byzflow.learning.samples import MAX_CLASSES, MAX_WORDS, ReadOptions, Samples, Words
+from byzflow.learning.samples import EACH_ROW, MAX_CLASSES, MAX_WORDS, ReadOptions, Samples, Words
 
 MAX_SITES = 100
 MIN_SITE_ROWS = 15  # smaller parts are simulated clients, which could not describe their data
@@ -72,6 +78,9 @@ def describe_sites(
     missing = options.missing_everywhere
     label = describe_file(replace(samples, columns={}, hidden=()), test, rows, task, missing, options.min_rows).label
     sites = [_screen_site(site, label, options) for site in _split_sites(samples)]
+    if options.screens_as_sites:
+        for site in sites:
+            site.screen.check_words_countable()
     pooled = Screen(samples, options, is_site=False)
     warned: dict[str, str] = {}
     for site in sites:
@@ -102,6 +111,11 @@ def describe_sites(
                     f"this run uses values of column {', '.join(names)} that deployed sites would withhold for their "
                     'few rows: list them in data.description to deploy this model, or set data.screening = "sites"'
                 )
+    doubted = {
+        name for site in sites for name in site.screen.doubted if name in samples.columns and columns[name].width
+    }
+    if doubted:
+        warnings.append(format_doubt(sorted(doubted)))
     specs = [*columns.values()]
     if sorts_words:
         specs = [structs.replace(spec, words=sort_words(spec.words), shares=()) for spec in specs]
@@ -167,8 +181,8 @@ def _describe_long_column(column: Input) -> str:
     name = column.name[:80]
     if not column.width:
         return (
-            f"column {name} is not used, as its over {MAX_WORDS} categories look like people, but deployed sites would "
-            "share them: if they are people, set data.person to it; else list the columns to use in data.inputs"
+            f"column {name} is not used, as its over {MAX_WORDS} categories look like people: if they are people, "
+            "set data.person to it; else list the columns to use in data.inputs"
         )
     return (
         f"column {name} has over {MAX_WORDS} categories, and the model stores {len(column.words)} of them: if they are "
@@ -230,7 +244,7 @@ def name_groups(cells: Sequence[str], samples: Samples, options: ReadOptions) ->
 
 def _is_divided_by_person(options: ReadOptions) -> bool:
     group = fold_name(options.group)
-    if options.person:
+    if options.person not in ("", EACH_ROW):
         return group == fold_name(options.person)
     return is_person_name(options.group) and "client" not in group  # the clients of a federation are its sites
 

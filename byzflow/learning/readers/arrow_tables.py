@@ -111,8 +111,7 @@ def _open_table(path: Path, stack: ExitStack) -> tuple[Any, Callable[[int], Any]
     import pyarrow as pa
     from pyarrow import parquet
 
-    with path.open("rb") as file:
-        check_not_pointer(path, file.read(64))
+    check_not_pointer(path)
     if path.suffix.lower() in PARQUET_ENDINGS:
         source = stack.enter_context(parquet.ParquetFile(path, pre_buffer=False))
         schema = source.schema_arrow

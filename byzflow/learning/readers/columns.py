@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,8 @@ from numpy.typing import NDArray
 
 from byzflow.errors import DataError, suggest_names
 from byzflow.learning.readers.cells import is_date, normalize_cell
-from byzflow.learning.samples import MAX_WORDS, Column, Kind, Numbers, ReadOptions, Samples, Words
+from byzflow.learning.readers.personal_columns import is_person_name
+from byzflow.learning.samples import EACH_ROW, MAX_WORDS, Column, Kind, Numbers, ReadOptions, Samples, Words
 
 LABEL_NAMES = ("label", "labels", "target", "class", "y")
 """Names of the column with the classes, if `data.label` gives none."""
@@ -71,7 +71,9 @@ class Layout:
             raise MissingLabels(self._format_unknown_column("data.label", options.label))
         if options.labelled and options.group and self.group is None and not self.groups_by_file:
             raise DataError(self._format_unknown_column("data.partition", options.group))
-        self.person = self._require_column("data.person", options.person) if options.person else None
+        self.person = self._find_column(options.person)
+        if self.person is None and options.person not in ("", EACH_ROW):
+            raise DataError(self._format_unknown_column("data.person", options.person))
         if self.person is not None and self.person == self.label:
             raise DataError(f"{path}: data.person and data.label both name {self.label}: choose another column")
         self._inputs = {self._require_column("data.inputs", name) for name in options.inputs or ()}
@@ -79,7 +81,8 @@ class Layout:
             if column in self._inputs:
                 raise DataError(f"{path}: {key} names {column}, so it is no input: remove it from data.inputs")
         self.used = [name for name in names if self.get_kind(name) != "unused" or name in (self.label, self.group)]
-        self.counts_people = options.labelled and (options.min_rows > 1 or self.person is not None)
+        may_have_person = self.person is not None or any(map(is_person_name, names))
+        self.counts_people = options.labelled and (options.min_rows > 1 or may_have_person)
         """Whether the reader also returns the columns that are no inputs, in `Table.hidden`."""
         self.kept = [*dict.fromkeys(map(self._require_kept_column, options.keep))]
 
@@ -202,8 +205,11 @@ def as_input(column: Words, kind: Kind | None) -> Column | str:
     return column
 
 
-def to_samples(table: Table, files: Sequence[Path]) -> Samples:
-    """Return the samples of a table that was read from these files. Raises DataError if it has no input."""
+def to_samples(table: Table, files: Mapping[Path, str]) -> Samples:
+    """Return the samples of a table that was read from these files, each with its site.
+
+    Raises DataError if it has no input.
+    """
     layout, images = table.layout, table.images
     labels, groups = _read_labels_and_groups(table, files)
     hidden = dict(table.hidden)
@@ -216,6 +222,7 @@ def to_samples(table: Table, files: Sequence[Path]) -> Samples:
     for name in list(inputs):
         if name in unused:
             hidden[name] = inputs.pop(name)
+    pooled_file = _find_pooled_file([*files], table.rows_by_file, inputs)
     if labels is not None and layout.options.labelled:
         labelled = _find_labelled_rows(table, labels)
         if not labelled.all():
@@ -224,15 +231,17 @@ def to_samples(table: Table, files: Sequence[Path]) -> Samples:
             hidden = {name: select_rows(column, labelled) for name, column in hidden.items()}
             labels, groups = select_rows(labels, labelled), None if groups is None else select_rows(groups, labelled)
             images = None if images is None else images[labelled]
-    return _build_samples(table, labels, groups, images, inputs, unused, hidden)
+    samples = _build_samples(table, labels, groups, images, inputs, unused, hidden)
+    return replace(samples, are_groups_files=layout.groups_by_file, pooled_file=pooled_file)
 
 
-def _read_labels_and_groups(table: Table, files: Sequence[Path]) -> tuple[Column | None, Column | None]:
+def _read_labels_and_groups(table: Table, files: Mapping[Path, str]) -> tuple[Column | None, Column | None]:
     layout = table.layout
     labels = None if layout.label is None else _validate_classes(layout, layout.label, table.columns[layout.label])
     groups = None if layout.group is None else _validate_classes(layout, layout.group, table.columns[layout.group])
     if layout.groups_by_file:
-        groups = _make_file_column(files, table.rows_by_file)
+        sites = Words.from_cells([*files.values()])
+        groups = Words(np.repeat(sites.codes, table.rows_by_file), sites.words)
     return labels, groups
 
 
@@ -307,14 +316,17 @@ def _build_samples(
     )
 
 
-def _make_file_column(files: Sequence[Path], rows_by_file: Sequence[int]) -> Words:
-    """Return the file of each row, named by its path below the common folder, without the ending."""
-    folder = os.path.commonpath([file.absolute().parent for file in files])
-    paths = [file.absolute().relative_to(folder) for file in files]
-    names = tuple(path.with_suffix("").as_posix() for path in paths)
-    if len(set(names)) < len(names):
-        names = tuple(path.as_posix() for path in paths)
-    return Words(np.repeat(np.arange(len(files)), rows_by_file), names)
+def _find_pooled_file(files: Sequence[Path], rows_by_file: Sequence[int], inputs: Mapping[str, Column]) -> str:
+    """Return the name of a file that has exactly the values of two or more others together; else ""."""
+    if len(files) < 3 or not inputs or 2 * max(rows_by_file) != sum(rows_by_file):
+        return ""
+    largest = int(np.argmax(rows_by_file))
+    is_pooled = np.repeat(np.arange(len(files)), rows_by_file) == largest
+    for column in inputs.values():
+        values = column.codes if isinstance(column, Words) else column.values
+        if not np.array_equal(np.sort(values[is_pooled]), np.sort(values[~is_pooled]), equal_nan=True):
+            return ""
+    return files[largest].name
 
 
 def select_rows(column: Column, rows: NDArray[np.bool_]) -> Column:

@@ -230,9 +230,9 @@ class WordBuilder:
         return Words(np.frombuffer(self._codes, self._codes.typecode), tuple(self.spellings))
 
     def build_hashes(self) -> Numbers:
-        """Return the hashes after the builder gave up. Empty cells are missing."""
+        """Return the hashes after the builder gave up. The usual markers are missing values."""
         hashes = np.array(self._hashes, np.float64)
-        hashes[hashes == _hash_cell("")] = nan
+        hashes[np.isin(hashes, [*map(_hash_cell, MISSING)])] = nan
         return Numbers(hashes)
 
 

@@ -23,7 +23,7 @@ from byzflow.learning.readers.columns import (
 )
 from byzflow.learning.readers.text_columns import FLOAT64_CELLS, NumberBuilder, WordBuilder, align_names, merge_words
 from byzflow.learning.readers.text_rows import SheetNumber, TextTable
-from byzflow.learning.samples import MAX_WORDS, Column, Numbers, ReadOptions, Words
+from byzflow.learning.samples import EACH_ROW, MAX_WORDS, Column, Numbers, ReadOptions, Words
 
 MAX_SPELLINGS = 20 * MAX_WORDS
 USUAL_SCALES = 10
@@ -51,9 +51,9 @@ class _TextReader:
 
     def __init__(self, paths: Sequence[Path], options: ReadOptions) -> None:
         expected_names = {*LABEL_NAMES, options.label, options.group, *(name for name, _ in options.kinds)}
-        expected_names |= {options.person, *(options.inputs or ())}
+        expected_names |= {options.person, *(options.inputs or ())} - {EACH_ROW}
         folded_names = {name.casefold() for name in expected_names}
-        self.files = [TextTable(path, options.header, folded_names) for path in paths]
+        self.files = [TextTable(path, options.header, folded_names, options.encoding or "UTF-8") for path in paths]
         names = [rename_duplicates(file.names) for file in self.files]
         self.names = [align_names(file_names, names[0]) for file_names in names]
         self.is_prediction = options.trained_decimal is not None

@@ -1,0 +1,134 @@
+"""Record how a run splits its files into training and test data, so that no stored run gets another split.
+
+The settings alone do not show that: the names of columns and files decide too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from byzflow.config.config import Config, is_data_path, replace_keys
+from byzflow.config.data import (
+    has_data_files,
+    is_person_column,
+    load_configured_description,
+    make_read_options,
+    may_have_people,
+)
+from byzflow.errors import ByzflowError, SpecError
+from byzflow.learning.data_files import splits_by_person
+from byzflow.learning.description.schema import Description, fold_name
+from byzflow.learning.partitions import OWN
+from byzflow.learning.readers.columns import PERSON_REASON, SPLIT_PERSON_REASON
+from byzflow.learning.readers.dispatch import has_unpaired_test_files
+
+# Keys in the metadata of a checkpoint.
+SPLIT = "split"
+TEST_FILES = "test_files"
+
+
+def agrees_on_description(config: Config) -> bool:
+    return config.data.partition == OWN and config.data.description is None
+
+
+def make_split_metadata(
+    config: Config, description: Description | None, stored: Mapping[str, str] | None
+) -> dict[str, str]:
+    """Return the entries of a checkpoint that show its split. A resumed run keeps the `stored` ones."""
+    if stored:
+        return {key: stored[key] for key in (SPLIT, TEST_FILES) if key in stored}
+    metadata = {}
+    if config.data.split != "rows" and may_have_people(config, description):
+        metadata[SPLIT] = "person"
+    if _is_folder(config):
+        metadata[TEST_FILES] = "false" if config.data.test_files is False else "true"
+    return metadata
+
+
+def keep_split(config: Config, stored: Mapping[str, str] | None, description: Description | None) -> Config:
+    """Return the configuration with the split with which its run began. `stored` is the checkpoint's metadata."""
+    if not has_data_files(config):
+        return config
+    if stored is not None and _is_folder(config):
+        config = _keep_test_files(config, stored)
+    data = config.data
+    if agrees_on_description(config):  # workers have no checkpoint, but the server sends them its description
+        splits_rows = description is not None and data.split is None and _shows_split_of_rows(config, description)
+    elif stored is None:
+        splits_rows = False
+    else:
+        split = stored.get(SPLIT, "rows")
+        if data.split not in (None, split):
+            raise SpecError(
+                f"data.split: the checkpoint has {split}, got {data.split}: remove this key, or do not resume"
+            )
+        splits_rows = split == "rows"
+    return replace_keys(config, "data", split="rows") if splits_rows else config
+
+
+def _shows_split_of_rows(config: Config, description: Description) -> bool:
+    if config.data.person is not None:
+        reasons = {fold_name(column.name): column.reason for column in description.columns}
+        return reasons.get(fold_name(str(config.data.person))) == PERSON_REASON
+    if any(column.reason == SPLIT_PERSON_REASON for column in description.columns):
+        return False
+    return any(map(is_person_column, description.columns))
+
+
+def _keep_test_files(config: Config, stored: Mapping[str, str]) -> Config:
+    # Without the entry, the run is of 0.15 or before. Test files then counted only beside files named "train".
+    had_test_files = stored[TEST_FILES] == "true" if TEST_FILES in stored else not _has_unpaired_test_files(config)
+    if config.data.test_files not in (None, had_test_files):
+        raise SpecError(
+            f"data.test_files: the checkpoint has {str(had_test_files).lower()}: remove this key, or do not resume"
+        )
+    return config if had_test_files else replace_keys(config, "data", test_files=False)
+
+
+def resolve_split_settings(config: Config, table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the table `data` for the id of a sweep's run, with `split` and `test_files` only if they matter."""
+    settings = dict(table)
+    if config.data.person is None:
+        settings.pop("split", None)
+        if _holds_out_recognized_people(config):
+            settings["split"] = "person"
+    settings.pop("test_files", None)
+    uses_test_files = config.data.test_files is not False
+    if uses_test_files == _has_unpaired_test_files(config):  # in the other cases, the run is that of 0.15
+        settings["test_files"] = uses_test_files
+    return settings
+
+
+def apply_earlier_split(config: Config) -> Config:
+    """Return the configuration with the split that it had up to 0.15."""
+    data = config.data
+    if data.test_files is None and _has_unpaired_test_files(config):
+        config = replace_keys(config, "data", test_files=False)
+    if data.split is None and _holds_out_recognized_people(config):
+        config = replace_keys(config, "data", split="rows")
+    return config
+
+
+def _is_folder(config: Config) -> bool:
+    return config.data.reader is None and is_data_path(config.data.name) and Path(config.data.name).is_dir()
+
+
+def _has_unpaired_test_files(config: Config) -> bool:
+    return _is_folder(config) and has_unpaired_test_files(Path(config.data.name), str(config.data.label or ""))
+
+
+def _holds_out_recognized_people(config: Config) -> bool:
+    """Return whether a run splits by a column that only its name shows to be the person. False if its data fail."""
+    data = config.data
+    if data.person is not None or data.reader is not None or not is_data_path(data.name):
+        return False
+    try:
+        options = make_read_options(config)
+        description = load_configured_description(config)
+        if description is not None:
+            options = description.adapt_read_options(options)
+        return splits_by_person(Path(data.name), options, data.validation is not None or data.own_test is not None)
+    except ByzflowError:
+        return False
