@@ -1,4 +1,4 @@
-"""Finds the runs that earlier releases have stored for a sweep whose file leaves the aggregator or f to byzflow."""
+"""Finds the runs that earlier releases have stored for a sweep whose file leaves a changed default to byzflow."""
 
 from __future__ import annotations
 
@@ -58,19 +58,25 @@ def describe_earlier_runs(earlier: Mapping[int, PlannedRun]) -> str:
     """Return a note on stored runs that are not used; "" without any."""
     if not earlier:
         return ""
-    return f"{_describe_defaults(earlier)}. They stay in the database: name their aggregator in the file to see them"
+    return f"{_describe_defaults(earlier)}. They stay in the database: set these values in the file to see them"
 
 
 def _describe_defaults(earlier: Mapping[int, PlannedRun]) -> str:
     specs = dict.fromkeys(repr(run.config.aggregation.aggregator) for run in earlier.values())
-    return f"{len(earlier)} stored runs have earlier defaults for the aggregator or f: {', '.join(specs)}"
+    for run in earlier.values():
+        if run.config.data.split == "rows":
+            specs['data.split = "rows"'] = None
+        if run.config.data.test_files is False:
+            specs["data.test_files = false"] = None
+    return f"{len(earlier)} stored runs have earlier defaults for the aggregator, f or the split: {', '.join(specs)}"
 
 
 def _apply_earlier_defaults(run: PlannedRun) -> PlannedRun:
-    """Return a run that names the aggregator of 0.15 and before, where an omitted f was the number of attackers."""
+    """Return a run that names the split and aggregator of 0.15, where an omitted f was the number of attackers."""
     from byzflow.aggregation.upgrade import EARLIER_DEFAULTS
     from byzflow.config.resolved import Resolved
     from byzflow.config.schemas import resolve_topology
+    from byzflow.config.stored_split import apply_earlier_split
     from byzflow.registry.auto import expand_auto
     from byzflow.registry.spec import format_stored_spec, parse_aggregator
 
@@ -83,4 +89,4 @@ def _apply_earlier_defaults(run: PlannedRun) -> PlannedRun:
     elif run.auto is not None:
         spec = expand_auto(run.auto.spec, run.auto.rule, f)
     config = replace_keys(run.config, "aggregation", aggregator=format_stored_spec(parse_aggregator(spec, f)))
-    return replace(run, config=config)
+    return replace(run, config=apply_earlier_split(config))
