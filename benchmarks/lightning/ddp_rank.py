@@ -82,6 +82,8 @@ def build(d: int, how: dict[str, Any] | None, dtype: torch.dtype) -> Callable[[]
     if robust:
         options = {"f": (dist.get_world_size() - 1) // 2, **options}
         overlap = options.pop("overlap", True)
+        if options.get("aggregator", "auto") == "auto":  # as with shuffled data, whose bias test takes time
+            options["exchangeable"] = True
         reducer = RobustReducer(**options)
         reducer.weigh = False
         reducer.attach(model, overlap=overlap)

@@ -83,7 +83,7 @@ def time_buffers(rounds: int, steps: int) -> Times:
     """Return the seconds of forward and backward passes with ResNet-50's buffers."""
     models = {name: nn.parallel.DistributedDataParallel(Norms(RESNET_WIDTHS)) for name in ("plain", *AGGREGATORS)}
     for name in AGGREGATORS:
-        RobustReducer(name, f=1).attach(models[name], overlap=True)
+        RobustReducer(name, f=1, exchangeable=True if name == "auto" else None).attach(models[name], overlap=True)
     times: Times = {name: [] for name in models}
     for _ in range(WARMUP_STEPS + rounds * steps):
         for name, model in models.items():

@@ -95,8 +95,8 @@ class Task:
 
     def create_reducer(self, spec: str) -> RobustReducer:
         """Return the reducer, which knows of the loader what `RobustDDP` would."""
-        is_streamed = spec == "auto" and (self.stream_rows is not None or self.ranks == 2)
-        return RobustReducer(spec, self.f, exchangeable=False if is_streamed else None)
+        is_shuffled = self.stream_rows is None and self.ranks > 2
+        return RobustReducer(spec, self.f, exchangeable=is_shuffled if spec == "auto" else None)
 
     def create_model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):

@@ -46,7 +46,8 @@ def train(way, steps=range(STEPS), state=None, aggregator="auto", biased_ranks=(
         model = fully_shard(module)
     else:
         model = DistributedDataParallel(module, bucket_cap_mb=5e-4, find_unused_parameters=way == "unused")
-    reducer = RobustReducer(aggregator, 1, trust="gather" if way == "gather" else "shard")
+    exchangeable = True if aggregator == "auto" else None
+    reducer = RobustReducer(aggregator, 1, trust="gather" if way == "gather" else "shard", exchangeable=exchangeable)
     reducer.attach(model, overlap=way not in ("after backward", "two optimizers"))
     if state is not None:
         reducer.load_state_dict(state)

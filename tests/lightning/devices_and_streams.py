@@ -164,7 +164,10 @@ def run_four_rank_scenarios():
         reports[f"excluded, {aggregator}"] = {"models": [gathered["model"], sharded["model"]], "resumed": models}
     factor = make_bad_rank_factor(-4)
     reports["outlier"] = train_linear_model(
-        16, factor, fault=lambda step: schedule_fault_from_step_two(corrupt_aggregated_shard, torch.nan)(step - 12)
+        16,
+        factor,
+        fault=lambda step: schedule_fault_from_step_two(corrupt_aggregated_shard, torch.nan)(step - 12),
+        exchangeable=True,
     )
     return reports
 

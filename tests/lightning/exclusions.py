@@ -66,6 +66,8 @@ def train_with_faulty_rank(way, steps=range(STEPS), state=None, group=None, aggr
     norm = nn.SyncBatchNorm(8) if way == "SyncBatchNorm" else nn.Identity()
     module = nn.Sequential(nn.Linear(8, 8), norm, nn.Linear(8, 8))
     model = wrap_model(module, way, group)
+    if aggregator == "auto":
+        options["exchangeable"] = True
     reducer = RobustReducer(
         aggregator, 1, trust="gather" if way == "gather" else "shard", audit=way != "no audit", **options
     )

@@ -3,17 +3,14 @@
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from byzflow.errors import SpecError
 from byzflow_lightning import RobustDDP, RobustDDPStrategy, RobustReducer
-from byzflow_lightning.ddp.samplers import UNKNOWN, hash_samplers
 from byzflow_lightning.reducer.faults.exclusions import ClippingLog
-from tests.lightning.devices_and_streams import BAD_RANK, REDUCTION_MODES, BatchStream
+from tests.lightning.devices_and_streams import BAD_RANK, REDUCTION_MODES
 
 EXCLUDING_RULE = "monitored_mean(f=1, detect_bias=true, discount_repeats=true)"
 CLIPPING_RULE = "monitored_mean(f=1, exchangeable=false)"
-SAMPLES = range(12)
 SHARD_FAULTS = [f"{way}, {spoil}" for way in REDUCTION_MODES for spoil in ("spoil_received", "spoil_result")]
 
 
@@ -27,45 +24,8 @@ def two_rank_reports(run_on_ranks):
     return run_on_ranks(2, "devices_and_streams")
 
 
-class SortedSampler(DistributedSampler):
-    def __iter__(self):
-        return iter(sorted(super().__iter__()))
-
-
-class SortedBatchSampler(BatchSampler):
-    def __iter__(self):
-        return iter(sorted(super().__iter__()))
-
-
-class DataLoaderSubclass(DataLoader):
-    pass
-
-
-@pytest.mark.usefixtures("single_rank_group")
-def test_only_a_shuffling_sampler_over_all_ranks_makes_them_exchangeable():
-    sampler = DistributedSampler(SAMPLES)
-    shuffling_loaders = [
-        DataLoader(SAMPLES, 4, sampler=sampler),
-        DataLoaderSubclass(SAMPLES, 4, sampler=sampler),
-        DataLoader(SAMPLES, batch_sampler=BatchSampler(sampler, 4, False)),
-        DataLoader(SAMPLES, None, sampler=BatchSampler(sampler, 4, False)),
-    ]
-    (number,) = {hash_samplers([loader]) for loader in shuffling_loaders}
-    assert number not in (UNKNOWN, hash_samplers([DataLoader(SAMPLES, 3, sampler=sampler)]))
-    for loader in (
-        [torch.ones(2)],
-        DataLoader(BatchStream(SAMPLES)),
-        DataLoader(SAMPLES, shuffle=True),
-        DataLoader(SAMPLES, sampler=DistributedSampler(SAMPLES, shuffle=False)),
-        DataLoader(SAMPLES, sampler=DistributedSampler(SAMPLES, num_replicas=2, rank=0)),
-        DataLoader(SAMPLES, sampler=SortedSampler(SAMPLES)),
-        DataLoader(SAMPLES, batch_sampler=SortedBatchSampler(sampler, 4, False)),
-    ):
-        assert hash_samplers([shuffling_loaders[0], loader]) == UNKNOWN
-
-
 @pytest.mark.parametrize("create", [RobustDDP, RobustDDPStrategy, RobustReducer])
-@pytest.mark.parametrize(("aggregator", "option"), [("median", False), ("momentum | auto", True), ("auto", "no")])
+@pytest.mark.parametrize(("aggregator", "option"), [("median", False), ("auto", "no")])
 def test_the_option_is_never_ignored(create, aggregator, option):
     with pytest.raises(SpecError, match="exchangeable"):
         create(aggregator, f=1, exchangeable=option)
@@ -117,12 +77,10 @@ def test_the_loader_decides_unless_the_option_does(four_rank_reports, two_rank_r
 
 
 @pytest.mark.slow
-def test_a_resumed_run_keeps_its_mode(four_rank_reports):
+def test_a_resumed_run_follows_its_loaders(four_rank_reports):
     assert four_rank_reports["resumed"]["aggregator"] == CLIPPING_RULE
     assert four_rank_reports["resumed with the option"]["aggregator"] == EXCLUDING_RULE
-    line = four_rank_reports["trainers"]["resumed"]["log"][0]
-    assert EXCLUDING_RULE in line
-    assert "exchangeable=False" in line
+    assert CLIPPING_RULE in four_rank_reports["trainers"]["resumed"]["log"][0]
 
 
 @pytest.mark.slow

@@ -23,9 +23,9 @@ from byzflow_lightning.ddp.hooks import Method, do_nothing, replace_method, unwr
 from byzflow_lightning.ddp.loader_workers import WorkerWatch
 from byzflow_lightning.ddp.loaders import BatchSource, MissingBatch, Padding, Supply, find_length, has_exact_length
 from byzflow_lightning.ddp.requeue import find_requeue_signal
-from byzflow_lightning.ddp.samplers import UNKNOWN, hash_samplers, list_shuffle_seeds
 from byzflow_lightning.reducer.agreement import Agreement, combine_robustly
 from byzflow_lightning.reducer.fsdp import is_sharded
+from byzflow_lightning.reducer.samplers import are_exchangeable, describe_training_loaders, list_shuffle_seeds
 
 log = getLogger("byzflow_lightning")
 NO_LENGTH = -1
@@ -89,23 +89,29 @@ class Fetching:
     def _is_stopping(self) -> bool:
         return self.failures is not None and self.failures.run.has_signal()
 
-    def gather_counts(self, number: int) -> list[int]:
-        """Return a count of each rank. Every rank must call this."""
+    def _get_agreement(self) -> Agreement:
         if self.failures is not None:
-            return self.failures.run.gather_counts(number)
+            return self.failures.run.agreement
         strategy = self.trainer.strategy
         world: Any = dist.group.WORLD
-        return Agreement(strategy.f, world, strategy.root_device, do_nothing).gather_counts(number)
+        return Agreement(strategy.f, world, strategy.root_device, do_nothing)
+
+    def gather_counts(self, number: int) -> list[int]:
+        """Return a count of each rank. Every rank must call this."""
+        return self._get_agreement().gather_counts(number)
 
     def ask_samplers(self, loaders: list[Any]) -> None:
         """Tell "auto" whether these training loaders make the ranks exchangeable. Every rank must call this."""
         rule = self.trainer.strategy.reducer._rule
-        if rule.auto is not None:
-            hashes = set(self.gather_counts(hash_samplers(loaders)))
-            rule.take_choice(replace(rule.auto, has_shared_sampler=len(hashes) == 1 and UNKNOWN not in hashes))
-            self.has_asked_samplers = True
-            if self.failures is not None:  # else the strategy logs it at the end of its setup
-                rule.log_choice()
+        if rule.auto is None:
+            return
+        if rule.auto.depends_on_loaders:
+            agreement = self._get_agreement()
+            descriptions = agreement.exchange(describe_training_loaders(loaders))
+            rule.take_choice(replace(rule.auto, has_shared_sampler=are_exchangeable(descriptions, agreement.f)))
+        self.has_asked_samplers = True
+        if self.failures is not None:  # else the strategy logs it at the end of its setup
+            rule.log_choice()
 
     def check_shuffling(self, loaders: list[Any]) -> None:
         """With "auto", warn once if a loader repeats the permutation of the last epoch."""
@@ -146,7 +152,7 @@ class BatchReader:
         self._is_in_step = is_training or is_sharded(strategy.model)
         self._f = strategy.f if is_training else 0
         self._lengths: list[int | None] = []
-        self._has_warned = False
+        self._has_warned = self._has_begun = False
         self._new_sources: list[BatchSource] | None = None  # while Lightning builds its iterator
 
     def list_loaders(self, view: Any) -> list[Any]:
@@ -197,7 +203,9 @@ class BatchReader:
             self._new_sources = None
         self.agree_on_lengths()  # a sampler may have another length in each epoch
         if self._loop is fetching.trainer.fit_loop:
-            fetching.ask_samplers(self.combined.flattened)
+            if not self._has_begun:
+                fetching.ask_samplers(self.combined.flattened)
+            self._has_begun = True
             fetching.check_shuffling(self.combined.flattened)
         for source, length in zip(sources, self._lengths, strict=True):
             source.length = length

@@ -36,7 +36,7 @@ class RunAgreement:
         self.trainer, self.f, self.n = trainer, f, group.size()
         self._states = MetricStates(trainer.lightning_module, f, group, device, rule != "trimmed", outliers)
         self._logged = LoggedMetrics(trainer, self._states, rule)
-        self._agreement = self._states.agreement
+        self.agreement = self._states.agreement
         self.termination = Termination(trainer)
         self.requeue = Requeue(trainer)
         self._last_lrs: Numbers = {}
@@ -66,7 +66,7 @@ class RunAgreement:
 
     def stop_if_terminated(self) -> None:
         """Raise Lightning's SIGTERMException now if any rank has got SIGTERM. Every rank must call this."""
-        self.termination.stop_if_claimed(self._agreement.exchange(self.termination.make_claim()))
+        self.termination.stop_if_claimed(self.agreement.exchange(self.termination.make_claim()))
         if self.trainer.received_sigterm:
             self.termination.raise_if_unanswered()
 
@@ -84,7 +84,7 @@ class RunAgreement:
             if isinstance(group.get("lr"), float)
         }
         error, self._evaluation_error = self._evaluation_error, None
-        rank_numbers = self._agreement.exchange(
+        rank_numbers = self.agreement.exchange(
             self._logged.collect_new_values(on_step)
             | {key: float(group["lr"]) for key, group in groups.items()}
             | {"stop": float(trainer.should_stop or self._wants_to_stop), "failed": float(error is not None)}
@@ -116,7 +116,7 @@ class RunAgreement:
         self.termination.stop_if_overdue()
         self.requeue.run_if_overdue()
         if numbers := self._logged.collect_new_values(on_step=True, synced_only=True):
-            rank_numbers = self._agreement.exchange(numbers, Topic.EVALUATION_STEP)
+            rank_numbers = self.agreement.exchange(numbers, Topic.EVALUATION_STEP)
             self._logged.write_agreed_values(rank_numbers, on_step=True, has_failed=False)
 
     def clear_estimates(self) -> None:
@@ -126,7 +126,7 @@ class RunAgreement:
     def send_metric_states(self) -> None:
         """Send this rank's state of each metric that another rank computes. Every rank must call this."""
         if self._sends_states:
-            self._agreement.exchange({})
+            self.agreement.exchange({})
 
     @contextmanager
     def limit_metric_requests(self) -> Iterator[None]:
@@ -139,7 +139,7 @@ class RunAgreement:
 
     def gather_counts(self, number: int) -> list[int]:
         """Return a count of each rank, 0 for a rank that sends no count. Every rank must call this."""
-        return self._agreement.gather_counts(number)
+        return self.agreement.gather_counts(number)
 
     @contextmanager
     def exclude_from_metrics(self) -> Iterator[None]:

@@ -30,6 +30,11 @@ def check_positive_int(name: str, value: Any) -> None:
         raise SpecError(f"{name} must be an int >= 1, got {value!r}")
 
 
+def check_exchangeable(exchangeable: object) -> None:
+    if exchangeable is not None and not isinstance(exchangeable, bool):
+        raise SpecError(f"exchangeable must be True, False or None, got {exchangeable!r}")
+
+
 def check_stall_timeout(seconds: Any) -> None:
     is_number = isinstance(seconds, int | float) and not isinstance(seconds, bool)
     if seconds is not None and not (is_number and 0 < seconds < float("inf")):

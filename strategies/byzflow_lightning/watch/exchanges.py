@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.common.fault_file import RARE_SAMPLE
+from byzflow.common.fault_file import DIFFERS, RARE_SAMPLE
 from byzflow_lightning.reducer.faults.fault_log import FaultLog
 from byzflow_lightning.reducer.faults.rank_statistics import Finding, RankStatistics, keep_first_findings
 from byzflow_lightning.reducer.host.copies import HostCopy
@@ -19,6 +19,8 @@ from byzflow_lightning.watch.outliers import Comparison
 
 MAX_PENDING = 32  # exchanges that the host may be ahead of its device; then it waits for the oldest one
 EXIT_TIMEOUT_S, POLL_INTERVAL_S = 2.0, 0.01
+LASTING_DIFFERENCES = ("large", "zero", "direction", "steady difference")  # a rank's own data can cause these
+CHECK_OWN_DATA = "if this rank has other data on purpose, do nothing; otherwise check its device and data"
 
 
 class Exchange(NamedTuple):
@@ -33,6 +35,7 @@ class Exchange(NamedTuple):
 class ExchangeQueue:
     """Judges the exchanges of some global ranks in their order, and reports the faults with their own step."""
 
+    exchangeable: bool | None = None  # None until the loaders are known
     _jumped_ranks: frozenset[int] = frozenset()  # the suspects that had no other fault than jumps
 
     def __init__(self, ranks: list[int], fault_log: FaultLog) -> None:
@@ -47,6 +50,9 @@ class ExchangeQueue:
             step, rows, sizes, has_scale = self.pending.popleft()
             findings = find_faults(self._statistics, self.comparison, rows.read(), sizes, has_scale)
             for rank, kind, evidence, advice in findings:
+                if kind in LASTING_DIFFERENCES and not self.exchangeable:
+                    self._fault_log.report(self._ranks[rank], DIFFERS, evidence, CHECK_OWN_DATA, step=step)
+                    continue
                 self._update_suspects(rank, kind, f"step {step}: {evidence}")
                 self._fault_log.report(self._ranks[rank], kind, evidence, advice, step=step)
 

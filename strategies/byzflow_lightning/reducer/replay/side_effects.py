@@ -64,13 +64,13 @@ def isolate_module(
 
 
 @contextmanager
-def discard_changes(module: nn.Module) -> Iterator[None]:
-    """Restore the generators and all that a module holds after the block. Meanwhile, its own tensors are copies."""
+def discard_changes(owner: object) -> Iterator[None]:
+    """Restore the generators and all that an object holds after the block. Meanwhile, modules' tensors are copies."""
     with ExitStack() as stack:
         stack.enter_context(fork_global_rngs())
         snapshot = _Snapshot(stack, seed=0)
-        with suppress(NotReplayable):  # the attributes that were found so far are still restored
-            snapshot.add_value(module, 0)
+        snapshot.is_strict = False
+        snapshot.add_value(owner, 0)
         for part in snapshot.modules:
             tables: list[Any] = [vars(part), torch_internals.get_own_buffers(part)]
             for table in tables:
@@ -106,6 +106,8 @@ def _make_stand_in(tensor: Tensor) -> Tensor:
 class _Snapshot:
     """Lets an ExitStack restore attributes, containers and generators, and the variables that a `forward` names."""
 
+    is_strict = True  # whether a value that cannot be restored raises NotReplayable
+
     def __init__(self, stack: ExitStack, seed: int) -> None:
         self.modules: list[nn.Module] = []
         self._seed = seed
@@ -133,7 +135,8 @@ class _Snapshot:
         elif isinstance(value, random.Random | np.random.RandomState | np.random.Generator | torch.Generator):
             self._seed_generator(value)
         elif isinstance(value, Iterator):
-            raise NotReplayable(f"it holds an iterator or file ({type(value).__name__}), which cannot be rewound")
+            if self.is_strict:
+                raise NotReplayable(f"it holds an iterator or file ({type(value).__name__}), which cannot be rewound")
         elif hasattr(value, "__dict__") and _is_user_class(type(value)):
             self.add_value(vars(value), depth)
         if len(items) <= MAX_SEARCHED_ITEMS:
@@ -142,7 +145,9 @@ class _Snapshot:
 
     def _add_module(self, module: nn.Module) -> None:
         if isinstance(module, torch.jit.ScriptModule):
-            raise NotReplayable("it holds a TorchScript module")
+            if self.is_strict:
+                raise NotReplayable("it holds a TorchScript module")
+            return
         self.modules.append(module)
         attributes = vars(module)
         tables: list[Any] = [attributes, torch_internals.get_children(module)]
@@ -180,8 +185,9 @@ class _Snapshot:
             bits = generator.bit_generator
             self._stack.callback(setattr, bits, "state", bits.state)
             bits.state = type(bits)(self._seed).state
-        elif isinstance(generator, torch.Generator):  # `operations` draws from the global one instead
+        elif isinstance(generator, torch.Generator):
             self._stack.callback(generator.set_state, generator.get_state())
+            generator.manual_seed(self._seed)
         elif isinstance(generator, np.random.RandomState):
             self._stack.callback(generator.set_state, generator.get_state())
             generator.seed(self._seed)
