@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from copy import deepcopy
+from copy import copy, deepcopy
 from dataclasses import replace
 from importlib import import_module
 from typing import Any, TypeVar
@@ -36,6 +36,7 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".tuner.lr_finder", "_LRCallback"),
     PrivateNames(".loops:_EvaluationLoop", "_combined_loader _data_fetcher _data_source _results setup_data"),
     PrivateNames(".loops:_EvaluationLoop", "on_run_end on_run_start run"),
+    PrivateNames(".loops:_EvaluationLoop", "_build_kwargs _build_step_args_from_hook_kwargs"),
     PrivateNames(".utilities:CombinedLoader", "_mode flattened limits"),
     PrivateNames(".trainer.connectors.data_connector:_DataLoaderSource", "dataloader"),
     PrivateNames(".plugins:Precision", "_after_closure"),
@@ -324,6 +325,27 @@ def list_result_collections(trainer: Any) -> list[Any]:
 def get_active_results(trainer: Any) -> Any:
     """Return the result collection of the running loop, or None."""
     return trainer._results
+
+
+def replace_validation_results(trainer: Any) -> tuple[Any, Any]:
+    """Give a Trainer new results of its validation, and a copy of their connector. Return both."""
+    loop = trainer.fit_loop.epoch_loop.val_loop
+    loop._results = type(loop._results)(training=False)
+    connector = trainer._logger_connector = copy(trainer._logger_connector)
+    vars(connector).update({name: dict(value) for name, value in vars(connector).items() if isinstance(value, dict)})
+    connector.reset_results()
+    return loop._results, connector
+
+
+def set_running_hook(module: Any, name: str) -> None:
+    module._current_fx_name = name
+
+
+def list_validation_arguments(trainer: Any, batch: Any, index: int, loader_index: int | None) -> tuple[Any, Any]:
+    """Return the arguments of `validation_step`, and those of the hooks around it."""
+    loop = trainer.fit_loop.epoch_loop.val_loop
+    options = loop._build_kwargs(batch, index, loader_index)
+    return loop._build_step_args_from_hook_kwargs(options, "validation_step"), tuple(options.values())
 
 
 def compute_logged_value(results: Any, entry: Any, on_step: bool) -> tuple[Any, Any]:

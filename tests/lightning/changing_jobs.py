@@ -104,7 +104,7 @@ def change_parameters(way):
             fully_shard(part)
     else:
         model = DistributedDataParallel(layers, find_unused_parameters=True)
-    reducer = RobustReducer()
+    reducer = RobustReducer(exchangeable=True)
     reducer.attach(model, overlap=way == "overlap")
     optimizer = torch.optim.SGD(model.parameters(), 0.0)
     generator = torch.Generator().manual_seed(get_rank())

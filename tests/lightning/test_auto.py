@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 from torch.nn.parallel import DistributedDataParallel
 
+from byzflow.errors import SpecError
 from byzflow_lightning import RobustDDP, RobustReducer, VirtualWorkers
 from tests.lightning.exclusions import PLUGIN_SETUPS, SAVED_STEP, SETUPS
 from tests.lightning.small_models import fit_module, make_loader, make_module, make_network, measure_weight_gap
@@ -88,8 +90,10 @@ def test_an_attached_reducer_never_changes_the_rule_in_silence(
 
 
 @pytest.mark.parametrize("spec", ["bucketing | auto", "momentum | auto", "layerwise(rule=auto)"])
-def test_within_a_longer_spec_it_judges_each_step_alone(spec):
-    assert OLDER_RULE in str(RobustReducer(spec, f=1).aggregator)
+@pytest.mark.parametrize("create", [RobustDDP, RobustReducer, partial(VirtualWorkers, 4)])
+def test_within_a_longer_spec_it_is_refused(create, spec):
+    with pytest.raises(SpecError, match="must stand alone"):
+        create(aggregator=spec, f=1)
 
 
 @pytest.mark.slow

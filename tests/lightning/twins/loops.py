@@ -352,7 +352,7 @@ def find_buffer_source_ranks():
 
 def list_suspects_in_fabric():
     """The suspects of a RankWatch among Fabric's callbacks, where the first of two models is broken on rank 1."""
-    watch = RankWatch(every=1)
+    watch = RankWatch(every=1, exchangeable=True)
     fabric = launch_fabric([watch])
     broken, healthy = fabric.setup(Network()), fabric.setup(Network())
     for x, y in make_batches(20):
