@@ -14,11 +14,15 @@ from logging import getLogger
 from pathlib import Path
 from typing import Any
 
+from byzflow.common.output_files import open_private
 from byzflow.errors import NotWritten
 
 log = getLogger("byzflow")
 EARLIER = "earlier_history"
 """The key of `HistoryFile.describe` in a checkpoint."""
+MAX_HELD_ROUNDS = 50
+MAX_HELD_BYTES = 1 << 18
+"""A checkpoint holds the latest rounds itself, up to these limits."""
 
 
 def get_history_path(checkpoint: Path) -> Path:
@@ -63,7 +67,7 @@ class HistoryFile:
                 self._keep_damaged_file()
             if not self._bytes:
                 self.path.unlink(missing_ok=True)  # the checkpoint of an earlier run may have a link to it
-            with self.path.open("ab") as file:
+            with open(self.path, "ab", opener=open_private) as file:
                 file.truncate(self._bytes)
                 file.write(data)
                 file.flush()

@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.aggregation.history_file import EARLIER, get_history_path
-from byzflow.aggregation.state import as_checkpoint_error, link_or_copy, load_state, read_state_file, save_state
-from byzflow.common.output_files import replace_file
+from byzflow.aggregation.state import as_checkpoint_error, load_state, read_state_file, save_state
+from byzflow.common.output_files import link_or_copy, replace_file
+from byzflow.common.run_folder import open_scratch_folder
 from byzflow.common.system import sync_folder
 from byzflow.errors import CheckpointError, NotWritten
 from byzflow.verdicts.suspect_history import SuspectHistory
@@ -79,13 +80,22 @@ def keep_checkpoint(checkpoint: Path, rounds: int) -> None:
     folder = get_kept_folder(checkpoint)
     try:
         folder.mkdir(exist_ok=True)
-        link_or_copy(checkpoint, temporary := folder / ".new")
-        temporary.replace(folder / f"{rounds:06}.safetensors")
+        with open_scratch_folder(checkpoint) as scratch:
+            link_or_copy(checkpoint, temporary := scratch / checkpoint.name)
+            temporary.replace(folder / f"{rounds:06}.safetensors")
         kept = list_kept_rounds(checkpoint)
         for number in select_outdated_rounds(kept, rounds):
             kept[number].unlink()
     except OSError as error:
         raise NotWritten(f"round {rounds} is saved, but not kept in {folder}: {error.strerror}") from None
+
+
+def keep_resumed_checkpoint(checkpoint: Path, rounds: int) -> None:
+    """Keep the checkpoint if its run was killed before it could. The next round reports a full disk."""
+    if rounds not in list_kept_rounds(checkpoint):
+        with suppress(CheckpointError):
+            if read_state_file(checkpoint)["rounds"] == rounds:  # else the run resumes from the one before it
+                keep_checkpoint(checkpoint, rounds)
 
 
 def move_kept_of_earlier_run(checkpoint: Path) -> None:
@@ -147,7 +157,8 @@ def rewind_run(checkpoint: Path, rounds: int, folder: Path, suspects: SuspectHis
             if number <= rounds:
                 link_or_copy(kept[number], get_kept_folder(file) / kept[number].name)
         if history_bytes and (history := get_history_path(checkpoint)).exists():
-            replace_file(get_history_path(file), history.read_bytes()[:history_bytes])  # no link: the new run appends
+            start = history.read_bytes()[:history_bytes]
+            replace_file(get_history_path(file), start, is_private=True)  # no link: the new run appends
         save_state(file, saved)
         with suppress(FileNotFoundError):
             folder.rmdir()

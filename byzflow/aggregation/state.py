@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import shutil
 import warnings
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -22,7 +21,8 @@ from torch import Tensor
 
 from byzflow.common import formats
 from byzflow.common.numerics import view_as_bytes
-from byzflow.common.output_files import copy_mode, set_mode
+from byzflow.common.output_files import link_or_copy, set_mode
+from byzflow.common.run_folder import open_scratch_folder
 from byzflow.common.system import sync_folder
 from byzflow.engine.extras import PerRow
 from byzflow.errors import ByzflowError, CheckpointError, NewerFormat, NotWritten, format_error
@@ -113,10 +113,8 @@ def write_tensors(path: Path, tensors: dict[str, Tensor], meta: dict[str, str], 
     """Write a safetensors file atomically. With `keep`, the file before it stays, see `get_previous_path`."""
     from safetensors.torch import save_file
 
-    temporary = path.with_name(f".{path.name}.new")  # a fixed name: it overwrites the file of a killed process
-    path.parent.mkdir(parents=True, exist_ok=True)
-    try:
-        temporary.unlink(missing_ok=True)
+    with open_scratch_folder(path) as scratch:
+        temporary, backup = scratch / path.name, get_previous_path(scratch / path.name)
         temporary.touch()
         mode = temporary.stat().st_mode  # as the umask has it; safetensors makes files that only their owner reads
         save_file(tensors, temporary, meta)
@@ -124,12 +122,10 @@ def write_tensors(path: Path, tensors: dict[str, Tensor], meta: dict[str, str], 
             set_mode(temporary, mode)
         with temporary.open("rb+") as handle:  # Windows syncs only what may be written
             os.fsync(handle.fileno())
-        backup = _link_backup(path) if keep else None
+        has_backup = keep and link_or_copy(path, backup)
         temporary.replace(path)
-        if backup is not None:
+        if has_backup:
             backup.replace(get_previous_path(path))
-    finally:
-        temporary.unlink(missing_ok=True)
     sync_folder(path.parent)
 
 
@@ -276,38 +272,6 @@ def _decode_first_format(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
         else:
             parent[slot] = value
     return state
-
-
-def _link_backup(path: Path) -> Path | None:
-    """Give the existing file a second name, so that it survives when it is replaced. Return None without a file."""
-    name = path.with_name(f".{path.name}.before")
-    return name if link_or_copy(path, name) else None
-
-
-def link_or_copy(path: Path, name: Path) -> bool:
-    """Give a file a second name, in place of any file of that name. Return False if there is no file at `path`."""
-    name.unlink(missing_ok=True)
-    try:
-        name.hardlink_to(path)
-    except FileNotFoundError:
-        return False
-    except OSError:  # a file system without links
-        return _copy_file(path, name)
-    return True
-
-
-def _copy_file(path: Path, name: Path) -> bool:
-    """Copy a file with its permissions, or leave no copy. Return False if there is no file at `path`."""
-    if not path.exists():  # a system may refuse a link before it looks for the file
-        return False
-    try:
-        with path.open("rb") as source, name.open("wb") as target:
-            copy_mode(path, name)  # first, because a checkpoint is private
-            shutil.copyfileobj(source, target)
-    except OSError:
-        name.unlink(missing_ok=True)
-        raise
-    return True
 
 
 def hash_tensors(arrays: Mapping[str, Tensor], text: str = "") -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,6 +18,7 @@ from byzflow.errors import SpecError
 
 if TYPE_CHECKING:
     from byzflow.config.config import Config
+    from byzflow.federation.round_report import RoundReport
 
 
 def check_outputs(config: Config, resolve_own_path: Callable[[str], Path | None] = Path) -> None:
@@ -41,6 +42,20 @@ def check_outputs(config: Config, resolve_own_path: Callable[[str], Path | None]
                     if other is not None and os.path.realpath(other) == os.path.realpath(path):
                         raise SpecError(f"{path} belongs to {other_key}: use another name")
                 check_kind(path, kind)
+
+
+def describe_failed_training(config: Config, history: Sequence[RoundReport]) -> str:
+    """Return the error of a run that has diverged, or "". Under a simulated attack, that is the result.
+
+    With `model.file`, its writer decides, since it may hold a good round.
+    """
+    from byzflow.federation.round_report import describe_divergence
+    from byzflow.federation.runtime.model_writer import DIVERGENCE_STEP
+
+    evidence = describe_divergence(history)
+    if not evidence or config.model.file is not None or any(report.byzantine for report in history):
+        return ""
+    return f"the model has diverged: {evidence}; {DIVERGENCE_STEP}"
 
 
 def print_note(text: str) -> None:

@@ -1,11 +1,15 @@
-"""Files that byzflow writes. It replaces only its own output, and a full disk leaves no half file and no half line."""
+"""Files that byzflow writes. It replaces only its own output, keeps earlier results, and leaves no half line."""
 
 import errno
+import filecmp
 import json
 import os
 import re
+import shutil
 from contextlib import suppress
 from io import FileIO
+from itertools import count
+from logging import getLogger
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from stat import S_IMODE
@@ -13,6 +17,7 @@ from typing import BinaryIO
 
 from byzflow.errors import SpecError
 
+log = getLogger("byzflow")
 MAX_START_BYTES = 1 << 24
 # This also matches a file that a crash has cut within its first key.
 EMPTY = rb'\A\s*(\{"?\w*"?:? ?\d*,?)?\Z'
@@ -38,7 +43,12 @@ def check_kind(path: str | Path, kind: str) -> None:
                 raise SpecError(f"{path} holds something other than {kind}: use another name")
 
 
-def replace_file(path: Path, content: str | bytes, temporary_name: str = "") -> None:
+def open_private(path: str, flags: int) -> int:
+    """An `opener` for `open`: only its owner can read a new file."""
+    return os.open(path, flags, 0o600)
+
+
+def replace_file(path: Path, content: str | bytes, temporary_name: str = "", is_private: bool = False) -> None:
     """Write a whole file, or raise OSError and keep the old one. Links, permissions, pipes and devices stay."""
     data = content.replace("\n", os.linesep).encode() if isinstance(content, str) else content
     if path.exists() and not (path.is_file() and os.access(path, os.W_OK)):
@@ -47,13 +57,68 @@ def replace_file(path: Path, content: str | bytes, temporary_name: str = "") -> 
     path = path.resolve()
     temporary = path.with_name(temporary_name or f".{path.name}.new")  # it replaces the file of a killed process
     try:
-        with temporary.open("wb", buffering=0) as file:
+        temporary.unlink(missing_ok=True)
+        with open(temporary, "wb", buffering=0, opener=open_private if is_private else None) as file:
             if path.exists():
                 copy_mode(path, temporary)
             append_bytes(file, data)
         temporary.replace(path)
     finally:
         temporary.unlink(missing_ok=True)
+
+
+def link_or_copy(path: Path, name: Path) -> bool:
+    """Give a file a second name, in place of any file of that name. Return False if there is no file at `path`."""
+    name.unlink(missing_ok=True)
+    try:
+        name.hardlink_to(path)
+    except FileNotFoundError:
+        return False
+    except OSError:  # a file system without links
+        return _copy_file(path, name)
+    return True
+
+
+def _copy_file(path: Path, name: Path) -> bool:
+    """Copy a file with its permissions, or leave no copy. Return False if there is no file at `path`."""
+    if not path.exists():  # a system may refuse a link before it looks for the file
+        return False
+    try:
+        with path.open("rb") as source, name.open("wb") as target:
+            copy_mode(path, name)  # first, because a checkpoint is private
+            shutil.copyfileobj(source, target)
+    except OSError:
+        name.unlink(missing_ok=True)
+        raise
+    return True
+
+
+def keep_earlier_result(path: Path) -> Path:
+    """Give a file a second name, such as model-earlier.safetensors, before it is replaced. Raises OSError.
+
+    Both names may share their bytes, so the caller must not change the file in place.
+    """
+    names = (path.with_stem(f"{path.stem}-earlier{'' if number == 1 else f'-{number}'}") for number in count(1))
+    kept = next(name for name in names if not os.path.lexists(name) or _has_same_bytes(path, name))
+    if not kept.exists():
+        link_or_copy(path.resolve(), kept)
+    log.warning("the earlier %s is kept as %s", path, kept.name)
+    return kept
+
+
+def _has_same_bytes(path: Path, other: Path) -> bool:
+    return other.is_file() and filecmp.cmp(path, other, shallow=False)
+
+
+def cut_file(path: Path, size: int, has_results: bool) -> None:
+    """Shorten a file of rounds to this size. If the rest `has_results`, the whole file stays beside it."""
+    if has_results:
+        keep_earlier_result(path)
+        with path.open("rb") as file:
+            start = file.read(size)
+        replace_file(path, start)
+    else:
+        os.truncate(path, size)
 
 
 def set_mode(path: Path, mode: int) -> None:

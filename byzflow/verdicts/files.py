@@ -100,7 +100,7 @@ class RunFile:
         self.rounds = apply_latest_names(self.rounds)
         return is_cut
 
-    def read_new(self) -> bool:
+    def read_new(self, max_bytes: int = MAX_FILE_BYTES) -> bool:
         """Read the whole lines that are new, and return whether anything changed. A missing file counts as empty."""
         offset = self._offset
         try:
@@ -109,7 +109,7 @@ class RunFile:
                 if is_replaced := file.read(len(self._tail)) != self._tail:
                     self._clear()
                     file.seek(0)
-                while (line := file.readline(MAX_FILE_BYTES - self._offset)).endswith(b"\n"):
+                while (line := file.readline(max_bytes - self._offset)).endswith(b"\n"):
                     self._add_line(line.decode("utf-8-sig", "replace"))
                     self._offset += len(line)
                     last_start = self._tail.rfind(b"\n", 0, -1) + 1

@@ -9,6 +9,7 @@ from contextlib import suppress
 from datetime import datetime
 from itertools import pairwise
 from statistics import median, median_low
+from typing import Any
 
 from byzflow.common.name_lists import join_names
 from byzflow.verdicts.hosts import PEER
@@ -32,6 +33,7 @@ HUNG_REMEDY = (
     "hung_timeouts=None always waits."
 )
 MAX_SILENCE_FACTOR = 2  # a site that is silent for longer than so many of its late replies is no longer just late
+NODE_REMEDY = "Only if the model can do without those data, federation.grace = SECONDS waits less."
 PEER_REMEDY = "Take fewer steps between two mixes there. A lower timeout goes on without it, and loses its data."
 
 
@@ -84,14 +86,14 @@ class StepTimes:
         self.late = LateReplies()
         self._started = math.inf
         self._seconds = 0.0
-        self._delays: dict[int, float] = {}
+        self._delays: dict[int | str, float] = {}
         self._asked = Counter[int]()
         self._missed = Counter[int]()
         self._reported: set[int] = set()
         self._late_seconds: dict[int, dict[str, list[float]]] = defaultdict(dict)  # by node and step
         self._quorum_seconds: dict[str, list[float]] = defaultdict(list)
 
-    def add_step(self, started: float, seconds: float, arrivals: Mapping[int, float], missing: Collection[int]) -> None:
+    def add_step(self, started: float, seconds: float, arrivals: Mapping[Any, float], missing: Collection[Any]) -> None:
         """Share the time after the median reply among the later ones, and that after the last among the missing."""
         self._started = min(self._started, started)
         self._seconds = started + seconds - self._started
@@ -171,7 +173,9 @@ def describe_stragglers(rounds: Sequence[Round]) -> dict[str, str]:
         flower_remedy = GRACE_REMEDY if delays.keys().isdisjoint([*late, *hung]) else LOSSY_GRACE
         if basis.get("has_grace"):
             flower_remedy = GRACE_LIMIT
-        remedy = PEER_REMEDY if basis.get("host") == PEER.name else flower_remedy
+        remedy = flower_remedy if rounds[-1].is_from_flower else NODE_REMEDY
+        if basis.get("host") == PEER.name:
+            remedy = PEER_REMEDY
         texts["delays"] = f"Waiting for {nodes} took {lost}. {remedy}"
     sites = []
     for node, times in basis.get("slow", {}).items():

@@ -14,6 +14,10 @@ MIN_TREND_LOSSES = 4  # finite ones, in those rounds
 MIN_LOSS_DECLINE = 0.005
 MIN_SHARE_OF_DECLINE = 0.05
 MAX_LOSS_GROWTH = 3.0
+# An error of 1,000 standard deviations. Targets that are not standardized stay far above it.
+MIN_R2 = -1e6
+# An untrained classifier has the logarithm of its number of classes, of which a test set may lack some.
+MAX_UNTRAINED_LOSS = 10.0
 MAX_SLOW_DECLINE = 0.05
 MIN_GAIN_OVER_CHANCE = 0.02
 MIN_AUC_ERRORS = 3.0
@@ -50,8 +54,9 @@ def judge_training(rounds: Sequence[Round], has_suspects: bool, kept_round: int 
     losses = [metrics.get("loss", math.nan) for metrics in evaluated]  # a node leaves out what is not finite
     remedy = _choose_remedy(losses, bool(solver), has_suspects)
     has_loss = any("loss" in metrics for metrics in evaluated)
-    if has_loss and _has_diverged(losses):
-        finding = f"The loss has diverged, from {losses[0]:.3g} to {losses[-1]:.3g}"
+    if (has_loss and _has_diverged(losses)) or describe_lost_model(evaluated[0], evaluated[-1]):
+        start = f" from {losses[0]:.3g}" if losses[0] < losses[-1] or not math.isfinite(losses[-1]) else ""
+        finding = f"The loss has diverged,{start} to {losses[-1]:.3g}"
         if len(kept_rounds) < len(rounds):
             finding += f", but the model's file has round {kept_round}"
         return {"diverged": f"{finding}. Next: {remedy}."}
@@ -96,6 +101,28 @@ def _has_diverged(losses: Sequence[float]) -> bool:
     if not math.isfinite(losses[-1]):
         return True
     return losses[0] > 0 and losses[-1] > MAX_LOSS_GROWTH * losses[0]
+
+
+def describe_lost_model(first: Mapping[str, float], last: Mapping[str, float]) -> str:
+    """Return the evidence, in a run's first and last metrics, that its model has diverged and is of no use; or "".
+
+    A model that overfits also has a rising loss, but stays better than a constant.
+    """
+    if "loss" not in first and "loss" not in last:
+        return ""
+    first_loss, loss = first.get("loss", math.nan), last.get("loss", math.nan)
+    constant_evidence = _describe_constant_model(last)
+    if not math.isfinite(loss):  # one invalid test sample causes that too, but from the start
+        return f"its loss is {loss}" if constant_evidence or math.isfinite(first_loss) else ""
+    classes = len(_select_recalls(last))
+    if classes:
+        is_far_from_guess = loss > max(MAX_UNTRAINED_LOSS, MAX_LOSS_GROWTH * math.log(classes))
+    else:
+        is_far_from_guess = last.get("r2", 0.0) < MIN_R2
+    is_recovering = MAX_LOSS_GROWTH * loss < first_loss
+    if constant_evidence and (_has_diverged([first_loss, loss]) or (is_far_from_guess and not is_recovering)):
+        return f"its loss is {loss:.3g}, and {constant_evidence}"
+    return ""
 
 
 def describe_badly_served(rounds: Sequence[Round]) -> dict[str, str]:

@@ -67,9 +67,8 @@ def test_the_defaults_of_the_model_linear_are_told(f: int) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:the link to")
-@pytest.mark.parametrize(("bind_host", "has_warning"), [("0.0.0.0", True), ("127.0.0.1", False)])
-def test_a_server_with_a_local_host_says_that_others_can_reach_it(bind_host: str, has_warning: bool) -> None:
-    warnings: list[str] = []
-    deployment = make_deployment(make_config({"server.bind_host": bind_host}))
-    make_process(deployment, "server", plain=True, warn=warnings.append)  # it is not started, so it opens no port
-    assert any('server.bind_host = "127.0.0.1"' in line for line in warnings) == has_warning
+@pytest.mark.parametrize(("host", "bound"), [("127.0.0.1", "127.0.0.1"), ("server.example", "0.0.0.0")])
+def test_a_server_with_a_loopback_host_listens_only_there(host: str, bound: str) -> None:
+    deployment = make_deployment(make_config({"server.host": host, "server.bind_host": "0.0.0.0"}))
+    server = make_process(deployment, "server", plain=True)  # it is not started, so it opens no port
+    assert f"//{bound}:" in server._choose_listen_url()

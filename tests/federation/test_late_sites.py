@@ -2,14 +2,17 @@
 
 import asyncio
 import math
+import time
+from types import SimpleNamespace
 
 import pytest
 import torch
 from safetensors import safe_open
 
-from byzflow.federation.processes import process_roles, worker_process
+from byzflow.federation.processes import process_roles, site_waits, worker_process
 from byzflow.federation.processes.process_roles import Server, Worker
-from byzflow.federation.processes.site_waits import WaitBudget
+from byzflow.federation.rounds.schedule import Rounds, Run
+from byzflow.verdicts.pace import StepTimes
 from tests.federation.remote_runs import free_port, make_deployment_from_settings, make_star_settings, wait_until
 
 X = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))
@@ -99,7 +102,9 @@ def test_a_slow_site_sets_no_pace_and_a_liar_no_metric(tmp_path, monkeypatch):
     """The slow site reports only after the server's round, so a server that waits for it never ends."""
     monkeypatch.setattr(process_roles.NodeProcess, "_wait_for_quorum", wait_for_all_workers)
     server, workers = make_server_and_workers(tmp_path, [Worker, Worker, FalseAccuracyWorker, LateReportingWorker], [])
-    workers[3].server, server._waits = server, WaitBudget(1, 0.01)
+    workers[3].server = server
+    server._metrics_wait.missed.add_misses([3], time.monotonic(), 1000.0, 1)
+    monkeypatch.setattr(server._metrics_wait.missed, "add_late_answer", lambda site: None)
 
     async def run_nodes():
         async with asyncio.timeout(200):
@@ -113,16 +118,23 @@ def test_a_slow_site_sets_no_pace_and_a_liar_no_metric(tmp_path, monkeypatch):
     assert read_saved_round(tmp_path / "model.safetensors") > 1
 
 
-def test_the_last_sites_cost_a_tenth_of_the_time_at_most():
-    budget, now, waited = WaitBudget(2, deadline=10), 0.0, 0.0
-    for _ in range(5000):
-        for node in ("a", "b"):  # they take turns
-            seconds = max(0.0, min(9.0, budget.compute_wait([node], now)))
-            budget.add_wait([node], now, now + seconds)
-            now, waited = now + seconds + 1, waited + seconds
-    assert 0.05 < waited / (now - waited) < 0.11
-    assert budget.compute_wait(["a", "b", "c"], now) == math.inf
-    assert budget.compute_wait(["a", "c"], now) == 10
+@pytest.mark.parametrize(
+    ("needs", "grace", "waits"),
+    [(9.0, None, [9.0] * 4), (math.inf, None, [10.0, 0.0, 0.0, 0.0]), (9.0, 2.0, [2.0] * 4)],
+)
+def test_the_server_waits_for_the_metrics_of_a_site_that_meets_its_deadline(monkeypatch, needs, grace, waits):
+    clock = SimpleNamespace(now=0.0, answer=0.0)
+    monkeypatch.setattr(site_waits, "time", SimpleNamespace(monotonic=lambda: clock.now))
+
+    async def wait_until(condition, seconds):
+        clock.now = min(clock.answer, clock.now + seconds)
+
+    run = Run(lambda: None, frozenset("abcd"), 1, rounds=Rounds(grace=grace))
+    wait = site_waits.SiteWait(run, 10.0, wait_until, StepTimes())
+    for expected in waits:
+        began, clock.answer = clock.now, clock.now + needs
+        asyncio.run(wait.wait(lambda: {"d"} if clock.now < clock.answer else set(), is_last=False))
+        assert clock.now - began == expected
 
 
 def test_a_site_whose_test_misses_a_round_pauses_its_tests(monkeypatch):

@@ -78,9 +78,9 @@ def test_a_folder_that_holds_rounds_is_refused_but_for_a_run_that_goes_on(tmp_pa
     (tmp_path / "ledger" / "somebody.jsonl").write_text("")
     with pytest.raises(FederationError, match=r"server.jsonl .*earlier run"):
         train_with_ledger(2)
-    train_with_ledger(
-        3, checkpoint=Checkpoint(tmp_path / "kept", resume=True)
-    )  # no checkpoint was made yet: all rounds again
+    with pytest.raises(FederationError, match=r"server.jsonl .*checkpoint is missing"):
+        train_with_ledger(3, checkpoint=Checkpoint(tmp_path / "kept", resume=True))
+    train_with_ledger(3, checkpoint=Checkpoint(tmp_path / "kept", every=2, resume=True))  # a kill before the first
     result = invoke_ledger_check(tmp_path / "ledger")
     assert (result["exit"], result["faults"]) == (0, [])
     assert len((tmp_path / "ledger" / "server.jsonl").read_text().splitlines()) == 3

@@ -14,7 +14,7 @@ import torch
 
 from byzflow.actors.mailbox import Message
 from byzflow.errors import MailboxFull, MessageTimeout, QuorumLost, Stopped
-from byzflow.peers.network.local import MAX_QUEUED_PER_SENDER, NodeMailbox, compute_wait_end
+from byzflow.peers.network.local import MAX_QUEUED_PER_SENDER, NodeMailbox
 from tests.tiers import weekly_case
 from tests.virtual_time import run_in_virtual_time
 
@@ -90,21 +90,6 @@ def test_a_silent_sender_ends_no_run_that_has_its_quorum() -> None:
         assert (heard.missing, heard.silent) == (("b",), ("b",))
 
     run_in_virtual_time(main())
-
-
-@pytest.mark.parametrize(
-    ("case", "enough", "costs", "complete", "until"),
-    [
-        ("1: the quorum is not there", False, [0.0], math.inf, 60.0),
-        ("2: nobody is silent", True, [], 3.0, 4.0),
-        ("3: all that are silent have cost a deadline", True, [10.0, 12.0], 3.0, 4.0),
-        ("4: more than f are silent", True, [0.0, 0.0], math.inf, 10.0),
-        ("4: a deadline after the others", True, [0.0], 3.0, 10.0),
-        ("4: less what the best one has cost", True, [9.0, 8.0], 3.0, 5.0),
-    ],
-)
-def test_compute_wait_end(case: str, enough: bool, costs: list[float], complete: float, until: float) -> None:
-    assert compute_wait_end(4.0, enough, costs, complete, max_wait=10.0, patience=60.0) == until, case
 
 
 def test_a_stuck_mailbox_says_for_whom_it_waits(
@@ -223,7 +208,9 @@ def test_a_stop_ends_every_wait() -> None:
     run_in_virtual_time(main())
 
 
-def simulate_round_waits(rounds: int, f: int, times: Callable[[int], dict[str, float]]) -> tuple[float, Counter[str]]:
+def simulate_round_waits(
+    rounds: int, f: int, times: Callable[[int], dict[str, float]], grace: float | None = None
+) -> tuple[float, Counter[str]]:
     """The seconds of these rounds with a deadline of 10 s, and how often each sender was missing.
 
     `times` gives the second of the round in which each sender speaks; inf for one that does not.
@@ -237,7 +224,7 @@ def simulate_round_waits(rounds: int, f: int, times: Callable[[int], dict[str, f
             for sender, seconds in senders.items():
                 if seconds < math.inf:
                     loop.call_later(seconds, mailbox.deliver, make_message(sender, round=round))
-            heard = await mailbox.collect("half", round, [*senders], len(senders) - f, 10.0, 60.0, f)
+            heard = await mailbox.collect("half", round, [*senders], len(senders) - f, 10.0, 60.0, f, grace)
             missing.update(map(str, heard.missing))
         return loop.time(), missing
 
@@ -249,12 +236,17 @@ HONEST_SEND_TIMES_S = {"a": 0.9, "b": 0.95, "c": 1.0, "d": 1.0}
 
 @pytest.mark.medium
 @pytest.mark.parametrize("f", [weekly_case(1), 2])
-@pytest.mark.parametrize("late", [1.5, 9.0, math.inf])
-def test_late_senders_make_rounds_ten_percent_longer_at_most(f: int, late: float) -> None:
-    turns = [{f"liar {k}": late if round % f == k else 0.5 for k in range(f)} for round in range(f)]
-    seconds, missing = simulate_round_waits(1000, f, lambda round: HONEST_SEND_TIMES_S | turns[round % f])
-    assert 1000 < seconds < 1.1 * 1000 + 10 * f
+@pytest.mark.parametrize("late", [15.0, math.inf])
+def test_senders_that_miss_each_deadline_make_rounds_ten_percent_longer_at_most(f: int, late: float) -> None:
+    seconds, missing = simulate_round_waits(1000, f, lambda _: HONEST_SEND_TIMES_S | dict.fromkeys("xy"[:f], late))
+    assert 1000 < seconds < 1.1 * 1000 + 20 * f
     assert not missing.keys() & HONEST_SEND_TIMES_S.keys()
+
+
+@pytest.mark.parametrize(("grace", "seconds", "misses"), [(None, 9.0, 0), (8.5, 9.0, 0), (0.5, 1.5, 30)])
+def test_a_sender_within_the_deadline_counts_unless_grace_ends_the_round(grace, seconds, misses) -> None:
+    total, missing = simulate_round_waits(30, 1, lambda _: HONEST_SEND_TIMES_S | {"slow": 9.0}, grace)
+    assert (total, missing["slow"]) == (pytest.approx(30 * seconds), misses)
 
 
 def test_fast_attackers_do_not_exclude_an_honest_sender_that_is_slow_once() -> None:
@@ -266,9 +258,14 @@ def test_fast_attackers_do_not_exclude_an_honest_sender_that_is_slow_once() -> N
     assert not missing
 
 
+def test_a_slow_sender_that_misses_one_deadline_is_waited_for_once_it_has_answered() -> None:
+    _, missing = simulate_round_waits(30, 1, lambda round: HONEST_SEND_TIMES_S | {"slow": 12.5 if round == 5 else 3.0})
+    assert missing["slow"] == 3  # its round, and the two before its late answer
+
+
 def test_a_repeatedly_late_sender_counts_when_it_is_in_time() -> None:
-    _, missing = simulate_round_waits(100, 1, lambda round: HONEST_SEND_TIMES_S | {"late": 9.0 if round < 50 else 1.0})
-    assert 40 < missing["late"] < 50
+    _, missing = simulate_round_waits(60, 1, lambda round: HONEST_SEND_TIMES_S | {"late": 19.0 if round < 50 else 0.5})
+    assert missing["late"] == 50
 
 
 def test_without_a_deadline_all_active_senders_are_waited_for() -> None:

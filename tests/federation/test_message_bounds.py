@@ -15,7 +15,7 @@ from byzflow.peers.module_state import NameHashes, State
 from byzflow.peers.network import description_frames, protocol, tcp
 from byzflow.peers.network.description_frames import PENDING
 from byzflow.peers.network.latest import LatestInbox
-from byzflow.peers.network.local import MAX_TYPES_PER_SENDER, LocalNetwork, NodeMailbox, compute_wait_end
+from byzflow.peers.network.local import MAX_TYPES_PER_SENDER, LocalNetwork, NodeMailbox
 from byzflow.peers.network.protocol import MAX_ROUND, Contract
 from byzflow.peers.notices import check_notice, check_plan
 from byzflow.topology.graph import Topology
@@ -160,12 +160,6 @@ def test_a_mailbox_takes_one_message_of_this_round_and_of_the_next_two():
     assert [round for round in [*range(9), 5] if mailbox.deliver(Message("type", 1, "a", round))] == [5, 6, 7]
 
 
-@pytest.mark.parametrize(("delays", "end"), [([], 3), ([10], 3), ([9.5], 2.5), ([10, 4], 8), ([0], 10)])
-def test_a_round_waits_for_a_slow_sender_only_what_it_has_not_used_up(delays, end):
-    assert compute_wait_end(3, True, delays, complete_at=2, max_wait=10, patience=99) == end
-    assert compute_wait_end(3, False, delays, complete_at=2, max_wait=10, patience=99) == 99
-
-
 def make_network(me=1, **options):
     return tcp.TcpNetwork(me, LINE, CONTRACT, {"model": protocol.check_vector}, **options)
 
@@ -295,8 +289,8 @@ def test_a_node_that_dials_accepts_only_the_key_of_the_node_that_it_wants(name, 
     run_in_virtual_time(run())
 
 
-@pytest.mark.parametrize(("f", "seconds"), [(1, [10, 8, 4, 4]), (2, [10, 4, 2, 0])])
-def test_only_the_f_slowest_senders_use_up_their_deadline(f, seconds):
+@pytest.mark.parametrize("f", [1, 2])
+def test_only_a_silent_sender_uses_up_its_deadline(f):
     """One sender is prompt, one takes 4 s, and one is silent."""
 
     async def run():
@@ -312,7 +306,7 @@ def test_only_the_f_slowest_senders_use_up_their_deadline(f, seconds):
             waits.append(round(loop.time() - began))
         return waits
 
-    assert run_in_virtual_time(run()) == seconds
+    assert run_in_virtual_time(run()) == [10, 4, 4, 4]
 
 
 def test_an_asynchronous_inbox_keeps_a_value_for_as_many_collections_as_it_may_be_stale():

@@ -58,12 +58,6 @@ def make_learner(id: int, kind: type[nn.Module] = TiedWeightsModel) -> LearnerNo
     )
 
 
-def measure_accuracy(module: nn.Module) -> float:
-    """The accuracy that a plain PyTorch script measures."""
-    with torch.no_grad():
-        return float((module.eval()(DATA.test_x).argmax(1) == DATA.test_y).float().mean())
-
-
 @pytest.mark.parametrize("graph", ["star", "full"])
 def test_plain_pytorch_loads_a_tied_model_with_buffers(tmp_path: Path, graph: str) -> None:
     file = tmp_path / "new" / "model.safetensors"
@@ -72,9 +66,11 @@ def test_plain_pytorch_loads_a_tied_model_with_buffers(tmp_path: Path, graph: st
     module = TiedWeightsModel()
     module.load_state_dict(load_file(file))
     assert {"first.weight", "last.weight", "norm.num_batches_tracked"} <= load_file(file).keys()
-    own = federation[0].learner.module.state_dict()
-    assert all(torch.equal(tensor, own[name]) for name, tensor in module.state_dict().items())
-    assert federation[0].evaluate()["accuracy"] == pytest.approx(measure_accuracy(module))
+    models = [federation[id].trained() for id in range(3)]
+    assert not torch.equal(models[0]["norm.running_mean"], module.norm.running_mean)
+    for name, tensor in module.state_dict().items():
+        median = torch.stack([model[name] for model in models]).median(0).values
+        assert torch.equal(tensor, median if "running" in name else models[0][name])
     assert len(history) == 2
 
 
@@ -137,13 +133,14 @@ def test_a_server_that_could_not_write_the_model_does_so_when_it_is_resumed(tmp_
     file = tmp_path / "out" / "model.safetensors"
     federation_keys = {"rounds": 2, "checkpoint": str(tmp_path / "kept"), "resume": True}
     settings = make_star_settings(free_port(), federation=federation_keys, model={"file": str(file)})
-    file.with_name(".model.safetensors.new").mkdir(parents=True)  # in the way
+    file.parent.mkdir()
+    file.with_name(".model.safetensors.saving").touch()  # in the way
     with pytest.raises(ExceptionGroup) as raised:
         asyncio.run(run_star(settings))
     assert raised.group_contains(CheckpointError, match="no model was written")
-    file.with_name(".model.safetensors.new").rmdir()
+    file.with_name(".model.safetensors.saving").unlink()
     second, _ = asyncio.run(run_star(settings))
-    assert len(second.history) == 0
+    assert second.done == len(second.history) == 2
     assert load_file(file)
 
 

@@ -123,6 +123,7 @@ REFUSED: Mapping[str, tuple[Keys, str]] = {
 }
 """The keys that `byzflow node` refuses, always or in these settings, each with the reason."""
 NOT_COMPARED = {
+    "federation.grace": "it depends on real time",
     **dict.fromkeys(("clusters.count", "clusters.period", "clusters.every", "clusters.between"), "need clusters"),
     **dict.fromkeys(("nodes.workers", "nodes.max_restarts"), "need nodes.backend"),
     **dict.fromkeys(("server.name", "server.keys"), "only secure the links"),

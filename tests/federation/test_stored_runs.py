@@ -15,7 +15,7 @@ from byzflow.errors import FederationError, NotWritten
 from byzflow.federation import Checkpoint, RoundReport
 from byzflow.federation.processes.process_roles import make_process
 from byzflow.federation.rounds.schedule import Run
-from byzflow.federation.runtime import model_writer, saved_run, stored_history
+from byzflow.federation.runtime import model_slot, saved_run, stored_history
 from byzflow.federation.runtime.checkpoint import FILE_NAME
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.runtime.stored_history import StoredHistory
@@ -28,7 +28,7 @@ DATA = X, (X[:, 0] > 0).long()
 
 @pytest.fixture(autouse=True)
 def two_report_history_limit(monkeypatch):
-    monkeypatch.setattr(stored_history, "MAX_HELD_REPORTS", 2)
+    monkeypatch.setattr(stored_history, "MAX_HELD_ROUNDS", 2)
 
 
 def train_with_checkpoint(rounds, folder, **options):
@@ -129,14 +129,14 @@ class ModelWriterHarness:
     def __init__(self, file, monkeypatch):
         self.file, self.warnings, self.is_full, self.model = file, [], False, 0.0
         self.writer = self.make_writer()
-        save_model = model_writer.save_model
+        save_model = model_slot.save_model
 
         def save_unless_full(*arguments):
             if self.is_full:
                 raise NotWritten("no space")
             save_model(*arguments)
 
-        monkeypatch.setattr(model_writer, "save_model", save_unless_full)
+        monkeypatch.setattr(model_slot, "save_model", save_unless_full)
 
     def make_writer(self, metric="accuracy", solver=None):
         async def fetch_arrays():

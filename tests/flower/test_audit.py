@@ -253,7 +253,7 @@ def test_the_audit_file_round_trips(tmp_path: Path) -> None:
 def test_a_line_that_a_crash_cut_off_is_left_out_and_other_damage_is_named(tmp_path: Path) -> None:
     path = tmp_path / "audit.jsonl"
     audit = RoundAudit(1, "median", {5: float("nan")}, distances={5: float("inf")})
-    audit_file.append_audit(path, audit)
+    audit_file.append_lines(path, [audit_file.encode_audit(audit)])
     whole = path.read_text()
     path.write_text(whole + whole[:20])
     (stored_audit,) = audit_file.read_audits(path)

@@ -80,12 +80,17 @@ def test_many_nodes_and_rounds_without_figures_are_shown(tmp_path: Path) -> None
     path = tmp_path / "audit.jsonl"
     for number in range(1, 80):
         weights = {2**63 + node: 1 / 300 for node in range(300)}
-        audit_file.append_audit(
-            path, RoundAudit(number, "sign_majority", weights, (Rejection(5, "[red]x[/]", False),), "few")
+        audit_file.append_lines(
+            path,
+            [
+                audit_file.encode_audit(
+                    RoundAudit(number, "sign_majority", weights, (Rejection(5, "[red]x[/]", False),), "few")
+                )
+            ],
         )
     assert re.search(r"round 79:.*kept, few", invoke_audit(path, "--plot", tmp_path / "a.png").output)
     assert "[red]x[/]" in invoke_audit(path).output
-    audit_file.append_audit(path, RoundAudit(1, "mean", {}))
+    audit_file.append_lines(path, [audit_file.encode_audit(RoundAudit(1, "mean", {}))])
     with pytest.raises(ByzflowError, match="names no node"):
         invoke_audit(path)
 

@@ -20,7 +20,7 @@ import byzflow
 from byzflow.aggregation.kept_checkpoints import list_kept_rounds, select_outdated_rounds
 from byzflow.errors import ArgumentError, SpecError, TooFewClients
 from byzflow_flower import LocalGrid, Robust, RoundAudit
-from byzflow_flower.audit.file import append_audit, read_audits
+from byzflow_flower.audit.file import append_lines, encode_audit, read_audits
 from byzflow_flower.robust import stored_metrics
 from tests.flower import comparison
 from tests.flower.commands import invoke_cli
@@ -338,7 +338,7 @@ def test_watch_tells_a_silent_server_from_a_slow_round(tmp_path, monkeypatch):
         audit = tmp_path / f"{minutes_ago[0]}.jsonl"
         for number, minutes in enumerate(minutes_ago, 1):
             time = (datetime.now(UTC) - timedelta(minutes=minutes)).isoformat()
-            append_audit(audit, RoundAudit(number, "mean", {1: 1.0}, time=time))
+            append_lines(audit, [encode_audit(RoundAudit(number, "mean", {1: 1.0}, time=time))])
         monkeypatch.setattr("byzflow.cli.watch.time", Mock(sleep=Mock(side_effect=[None, KeyboardInterrupt])))
         return invoke_cli("watch", audit).output
 

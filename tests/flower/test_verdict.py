@@ -70,7 +70,7 @@ def test_a_resumed_run_knows_its_suspects(tmp_path):
         robust = Robust(FedAvg(), f=2, checkpoint=tmp_path)
         run_strategy(robust, make_grid(hostile={0: make_client(reply_with_far_model)}), rounds)
     verdict = byzflow.make_verdict(robust)
-    assert (verdict.first_round, verdict.suspects) == (4, ["node 100"])
+    assert (verdict.first_round, verdict.suspects) == (1, ["node 100"])
 
 
 def test_nodes_that_leave_or_fail_are_named(tmp_path):

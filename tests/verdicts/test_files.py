@@ -40,8 +40,8 @@ def test_a_run_its_resumption_and_its_file_have_one_verdict(tmp_path):
     resumed = invoke_cli("run", tmp_path / "run.toml", "--resume", "--set", "federation.rounds=7", "--json")
     later = json.loads(resumed.stdout)["verdict"]
     assert later["suspects"] == ["node 4"], "in its first round"
-    assert (later["first_round"], later["participants"]) == (7, 5), "a checkpoint has no evidence of earlier rounds"
-    assert json.loads(invoke_cli("report", tmp_path / "r.jsonl", "--format", "json").stdout)["last_round"] == 7
+    assert (later["first_round"], later["participants"]) == (1, 5)
+    assert json.loads(invoke_cli("report", tmp_path / "r.jsonl", "--format", "json").stdout) == later
 
 
 def test_a_growing_file_bears_half_a_line_and_restarts(tmp_path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from byzflow.errors import FederationError
@@ -84,6 +85,16 @@ class Deployment:
             key = "server" if node == SERVER else f"nodes.addresses.{node}"
             raise FederationError(f"node {node} needs host and port, where the others reach it: set {key}")
         return format_url(address.host, address.port)
+
+    def resolve_path(self, node: NodeId, path: str | Path | None) -> Path | None:
+        """Return a node's file for a path of the configuration.
+
+        The server has the path itself. Each peer has a file of its own, such as "rounds-3.csv", and a worker has none.
+        """
+        if path is None or self.run.centre not in (None, node):
+            return None
+        path = Path(path)
+        return path if node == self.run.centre else path.with_name(f"{path.stem}-{node}{path.suffix}")
 
     def should_evaluate(self, rounds_done: int) -> bool:
         return bool(self.evaluate_every) and (rounds_done % self.evaluate_every == 0 or rounds_done == self.total)

@@ -52,6 +52,8 @@ class GoingBack:
             say(f"the model of the abandoned rounds is now {self._keep_file(self._abandoned_model, is_copy=False)}")
         if self._abandoned and rounds_file is not None and Path(rounds_file).is_file():
             say(f"the abandoned rounds stay in {self._keep_file(Path(rounds_file), is_copy=True)}")
+        if checkpoint is not None and self._done and self._deployment.keep_checkpoints:
+            kept_checkpoints.keep_resumed_checkpoint(checkpoint, self._done)
         if checkpoint is None or self._done or self._abandoned:
             return False
         kept_checkpoints.move_kept_of_earlier_run(checkpoint)
@@ -92,6 +94,15 @@ class GoingBack:
         memory.save_state(file, {**content, **notes})
         kept_checkpoints.keep_checkpoint(file, content["rounds"])
 
+    def count_abandoned(self) -> int:
+        """Return the number of rounds that `prepare_files` keeps."""
+        return self._abandoned[1] - self._done if self._abandoned else 0
+
+    def record_report(self, report: RoundReport) -> None:
+        if report.kept_folder:
+            with self._history_lock:
+                self._history.add_round(convert_report(vars(report)))
+
     def complete_report(self, report: RoundReport) -> RoundReport:
         """Return a report that tells the abandoned rounds, and in which no worker is missing for being set aside."""
         file = self._deployment.checkpoint.file
@@ -102,7 +113,7 @@ class GoingBack:
         kept_folder = ""
         if file is not None and self._deployment.keep_checkpoints:
             kept_folder = str(file.absolute().parent)
-        report = replace(
+        return replace(
             report,
             missing=missing,
             absent=absent,
@@ -111,7 +122,3 @@ class GoingBack:
             abandoned=self._abandoned if report.round == self._done else (),
             kept_folder=kept_folder,
         )
-        if kept_folder:
-            with self._history_lock:
-                self._history.add_round(convert_report(vars(report)))
-        return report

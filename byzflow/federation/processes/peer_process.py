@@ -11,6 +11,7 @@ from typing import Any
 
 from byzflow.actors.mailbox import Message
 from byzflow.actors.ref import spawn
+from byzflow.common.run_folder import lock_checkpoint
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S, Follower, Outcome
 from byzflow.federation.processes.peer_checkpoint import PeerCheckpoint
@@ -36,7 +37,7 @@ class BasePeer(Follower):
         self._check_run({})
         self._done: set[NodeId] = set()
         self._aggregator = make_aggregator(deployment.operator, self.common)  # its memory outlasts each jump
-        self._checkpoint = PeerCheckpoint(deployment, id, self._aggregator, self._writer, self.warn)
+        self._checkpoint = PeerCheckpoint(deployment, id, self._aggregator, self._writer, self.warn, self.history)
         self.done = self._checkpoint.rounds
 
     def _list_message_checks(self) -> dict[str, Check | tuple[Check, Handler]]:
@@ -47,11 +48,17 @@ class BasePeer(Follower):
 
     async def run(self) -> Outcome:
         """Take part in all rounds. Raises QuorumLost if too few neighbours connect or send."""
+        with lock_checkpoint(self._checkpoint.settings.file):
+            return await self._run_locked()
+
+    async def _run_locked(self) -> Outcome:
         total = self.deployment.total
         self._over = asyncio.get_running_loop().create_future()
         async with await spawn(lambda: self.deployment.node(self.id)) as self.node:
             if self.done:
                 await self._resume()
+            if self._writer is not None and has_method(self.node, "trained"):
+                await self._writer.begin(self.history)
             async with self.network:
                 keep_earlier_checkpoint(self._checkpoint.settings, self.warn)
                 self.on_open()

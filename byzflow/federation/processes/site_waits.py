@@ -1,40 +1,47 @@
-"""Limits on the time that a round loses to metrics and digests, at the server and at a slow worker."""
+"""The server's wait for the metrics and digests of its sites, under the rule that it keeps for updates."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Collection
+import time
+from collections.abc import Awaitable, Callable
 
-from byzflow.peers.network.local import DELAY_MEMORY_DEADLINES
+from byzflow.federation.rounds.schedule import Run
+from byzflow.peers.network.deadlines import MissedDeadlines
 from byzflow.peers.network.messages import NodeId
+from byzflow.verdicts.pace import StepTimes
+
+WaitUntil = Callable[[Callable[[], bool], float], Awaitable[bool]]
 
 
-class WaitBudget:
-    """The seconds that the server may still wait for the last sites, under the rule that it keeps for updates.
+class SiteWait:
+    """Waits for one kind of message in each round, for at most `deadline` seconds. `times` gets each site's cost."""
 
-    Each of the `slowest` last sites may cost one deadline in `DELAY_MEMORY_DEADLINES` * `slowest`.
-    """
+    def __init__(self, run: Run, deadline: float, wait_until: WaitUntil, times: StepTimes) -> None:
+        self._run = run
+        self._deadline = deadline
+        self._wait_until = wait_until
+        self._times = times
+        self.missed = MissedDeadlines()
 
-    def __init__(self, slowest: int, deadline: float) -> None:
-        self._slowest, self._deadline = slowest, deadline
-        self._delays: dict[NodeId, tuple[float, float]] = {}  # seconds, and when they are forgotten
-
-    def compute_wait(self, pending: Collection[NodeId], now: float) -> float:
-        """Return how long the server may wait for these sites. For more than the slowest, there is no limit."""
-        if len(pending) > self._slowest:
-            return math.inf
-        self._delays = {node: delay for node, delay in self._delays.items() if delay[1] > now}
-        return max((self._deadline - self._delays.get(node, (0.0,))[0] for node in pending), default=0.0)
-
-    def add_wait(self, pending: Collection[NodeId], began: float, ended: float) -> None:
-        """Count a wait for these sites, if they were the slowest."""
-        if len(pending) <= self._slowest:
-            first = 0.0, began + DELAY_MEMORY_DEADLINES * self._slowest * self._deadline
-            for node in pending:
-                seconds, expires_at = self._delays.get(node, first)
-                self._delays[node] = seconds + ended - began, expires_at
-
-
-def compute_test_pause(seconds: float) -> float:
-    """Return how long a worker does not test, after a test of so many seconds has made it miss a round."""
-    return (DELAY_MEMORY_DEADLINES - 1) * seconds
+    async def wait(self, find_pending: Callable[[], set[NodeId]], is_last: bool) -> None:
+        """Wait until no site is pending. After the last round, that includes hung sites, and `grace` does not apply."""
+        sites, grace = self._run.contributors, self._run.rounds.grace
+        slowest = len(sites) - self._run.compute_quorum(sites)
+        began = time.monotonic()
+        end = deadline_at = began + self._deadline
+        arrivals = dict.fromkeys(sites, 0.0)
+        pending = find_pending()
+        while awaited := pending if is_last else self.missed.select_awaited(pending, began):
+            now = time.monotonic()
+            if now >= deadline_at:
+                self.missed.add_misses(awaited, now, self._deadline, slowest)
+            if grace is not None and len(pending) <= slowest and not is_last:
+                end = min(end, now + grace)
+            if now >= end:
+                break
+            await self._wait_until(lambda: find_pending() != pending, end - now)  # noqa: B023
+            arrivals |= dict.fromkeys(pending, time.monotonic() - began)
+            pending = find_pending()
+        self.missed.forget(arrivals.keys() - pending)
+        answered = {site: seconds for site, seconds in arrivals.items() if site not in pending}
+        self._times.add_step(began, time.monotonic() - began, answered, awaited)

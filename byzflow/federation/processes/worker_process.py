@@ -13,13 +13,13 @@ from byzflow.federation.nodes import LearnerNode
 from byzflow.federation.processes.buffers import BUFFERS, SharedBuffers
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import Follower, Outcome, format_dial_hints
-from byzflow.federation.processes.site_waits import compute_test_pause
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime.model_writer import VALIDATION
 from byzflow.federation.site_metrics import encode_metrics
 from byzflow.peers.links import NEVER_CONNECTED
 from byzflow.peers.network import protocol
+from byzflow.peers.network.deadlines import PAUSE_DEADLINES
 from byzflow.peers.network.local import MAX_ROUNDS_AHEAD
 from byzflow.peers.network.messages import SERVER, NodeId
 from byzflow.peers.network.protocol import Check
@@ -192,7 +192,7 @@ class Worker(Follower):
         if VALIDATION in self.deployment.site_metrics:
             metrics[VALIDATION] = (await self.node.evaluate()).get(VALIDATION)
         if self.network.mailbox(self.id).has_message("step", rounds_done):
-            self._next_test_at = time.monotonic() + compute_test_pause(time.monotonic() - began)
+            self._next_test_at = time.monotonic() + PAUSE_DEADLINES * (time.monotonic() - began)
         return metrics
 
     async def _send_digest(self, round: int) -> None:

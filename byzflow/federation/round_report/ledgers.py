@@ -7,7 +7,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from byzflow.errors import FederationError
-from byzflow.ledger import INPUTS, Ledger
+from byzflow.ledger import INPUTS, Entry, Ledger, read_entries
 from byzflow.operators import ROUND_START, Operator, takes_round_start
 from byzflow.peers.network.messages import NodeId
 
@@ -31,8 +31,14 @@ class Ledgers:
             if file.exists() and file.stat().st_size:
                 raise FederationError(f"{file} holds rounds of an earlier run: resume that one, or use another folder")
 
-    def rewind(self, done: int) -> None:
-        """Keep only the first `done` rounds of an earlier run, after which this run continues."""
+    def rewind(self, done: int, max_unsaved: int) -> None:
+        """Keep only the first `done` rounds of an earlier run, after which this run continues.
+
+        Raises FederationError if none is done, and the ledgers have more rounds than a kill leaves unsaved.
+        """
+        for file in filter(Path.exists, map(self.file, self.nodes)):
+            if not done and any(isinstance(e, Entry) and e.round >= max_unsaved for e in read_entries(file)):
+                raise FederationError(f"{file} holds an earlier run, whose checkpoint is missing: use another folder")
         for node in self.nodes:
             if self.file(node).exists():
                 self.open_ledger(node).rewind(done)

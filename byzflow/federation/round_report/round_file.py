@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import csv
-from collections.abc import Callable, Mapping, Sequence
+import os
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from io import SEEK_END, FileIO, StringIO
 from itertools import chain, islice, takewhile
@@ -14,7 +15,7 @@ from typing import Any
 import msgspec
 
 from byzflow.common import formats
-from byzflow.common.output_files import check_kind, copy_mode
+from byzflow.common.output_files import check_kind, copy_mode, cut_file
 from byzflow.errors import SpecError
 from byzflow.federation.round_report.record import RoundReport
 from byzflow.peers.links import TRAFFIC
@@ -42,12 +43,14 @@ class RoundFile:
 
     `metrics` are the columns after round, seconds and the counts. A metric that a round does not have is left empty;
     in JSON, NaN and Inf are null. Then comes the time at which a round ended. With `extend`, each further metric gets a
-    column after the time, when a round first has it. An existing file keeps its first `done` rounds, for a run that
-    continues after them, and its columns if it has metrics. In JSON, the first line also holds the `settings`.
+    column after the time, when a round first has it. An existing file keeps the rounds of a resumed run, or its first
+    `done` ones, and its columns if it has metrics. The rounds of another run stay as "metrics-earlier.csv". In JSON,
+    the first line also holds the `settings`.
     Raises SpecError for a file that cannot be written, that holds something else, or whose name ends otherwise.
     """
 
     _extends_sites = False
+    _file: FileIO
 
     def __init__(
         self,
@@ -61,13 +64,35 @@ class RoundFile:
         self.check(path)
         check_kind(path, "the rounds of a run")
         self._settings = dict(settings or {})
-        table = Path(path).suffix.lower() == ".csv"
         self.path, self._write_failed = Path(path), False
-        self._file = _open_for_append(self.path, done, _parse_csv_round if table else _parse_json_round)
+        self._metrics, self._done, self._extend = metrics, done, extend
+        self._is_open = False
+        if not os.path.exists(path):
+            try:
+                self.path.touch()
+            except OSError as error:
+                raise _make_write_error(self.path, error) from None
+
+    def _open(self, done: int = 0, history: Sequence[RoundReport] = (), max_unsaved: int = 0) -> None:
+        """Begin after the rounds of a checkpoint, and add those of its `history` that a killed run has not written.
+
+        The file may be `max_unsaved` rounds ahead of that checkpoint. With more, it also stays as it is, beside it.
+        """
+        if self._is_open:
+            return
+        done, extend = max(done, self._done), self._extend
+        table = self.path.suffix.lower() == ".csv"
+        reports = [report for report in history if report.time]
+        try:
+            last_round = _cut_rounds(self.path, done, reports, max_unsaved if done else 0)
+            self._file = self.path.open("ab", buffering=0)  # a buffer would keep what a full disk does not take
+        except OSError as error:
+            raise _make_write_error(self.path, error) from None
+        self._is_open = True
         may_extend = extend and self.path.is_file()
-        columns = ("round", "seconds", *COUNTS, *metrics, "time")
+        columns = ("round", "seconds", *COUNTS, *self._metrics, "time")
         if table and self._file.tell():  # an earlier release, or other metrics, made the file's columns
-            with Path(path).open(encoding="utf-8", newline="") as existing:
+            with self.path.open(encoding="utf-8", newline="") as existing:
                 rows = csv.DictReader(existing)
                 columns = tuple(rows.fieldnames or ())
                 extend = extend and not any(row.get("loss") or row.get("accuracy") for row in rows)
@@ -79,6 +104,9 @@ class RoundFile:
                 self._append_line(",".join(columns))
             except OSError as error:
                 raise _make_write_error(self.path, error) from None
+        for report in reports:
+            if report.round > last_round:
+                self(report)
 
     @staticmethod
     def check(path: str | Path) -> None:
@@ -91,6 +119,7 @@ class RoundFile:
 
         On a full disk, the file lacks the round, a warning is logged, and the run goes on.
         """
+        self._open()
         if self._columns is None:
             more = {"settings": self._settings} if self._settings and not self._file.tell() else {}
             line = msgspec.json.encode({"format": WHOLE_LINE, **report.as_dict(), **more}).decode()
@@ -156,33 +185,49 @@ class RoundFile:
 
     def close(self) -> None:
         """Close the file. May be called twice."""
-        self._file.close()
+        if self._is_open:
+            self._file.close()
 
 
-def _open_for_append(path: Path, done: int, parse_round: Callable[[bytes], int]) -> FileIO:
-    """Return the file, open for appending. It keeps only the complete lines of rounds before `done`."""
+def open_round_files(sinks: Iterable[object], done: int, history: Sequence[RoundReport], max_unsaved: int) -> None:
+    """Open each `RoundFile` among these sinks for a run that has `done` rounds. Raises SpecError."""
+    for sink in sinks:
+        if isinstance(sink, RoundFile):
+            sink._open(done, history, max_unsaved)
+
+
+def _cut_rounds(path: Path, done: int, reports: Sequence[RoundReport], max_unsaved: int) -> int:
+    """Keep only the complete lines of this run's rounds before `done`. Return the last one's round, or -1."""
+    if not path.is_file():
+        return -1
+    parse = _parse_csv_line if path.suffix.lower() == ".csv" else _parse_json_line
+    with path.open("rb") as file:
+        lines = [line for line in file if line.endswith(b"\n")]
     try:
-        if done and path.exists():
-            with path.open("rb+") as file:
-                lines = takewhile(lambda line: line.endswith(b"\n") and parse_round(line) < done, file)
-                file.truncate(sum(map(len, lines)))
-        return path.open("ab" if done else "wb", buffering=0)  # a buffer would keep what a full disk does not take
-    except OSError as error:
-        raise _make_write_error(path, error) from None
-    except (ValueError, KeyError, TypeError, msgspec.MsgspecError):
+        kept = list(takewhile(lambda entry: entry[0] < done, map(parse, lines))) if done else []
+    except (ValueError, LookupError, TypeError, msgspec.MsgspecError):
         raise SpecError(f"{path} holds something other than the rounds of a run: use another file") from None
+    # The seconds identify a run. Those of a server's last round may differ, since its checkpoint comes first.
+    seconds = {report.round: report.seconds for report in reports}
+    matches = [seconds[round] == value for round, value in kept if round in seconds]
+    if len(matches) > 1 and not any(matches):
+        kept, max_unsaved = [], 0
+    dropped = [line for line in lines[len(kept) :] if not line.startswith(b"round,")]
+    cut_file(path, sum(map(len, lines[: len(kept)])), has_results=len(dropped) > max_unsaved)
+    return kept[-1][0] if kept else -1
 
 
 def _make_write_error(path: Path, error: OSError) -> SpecError:
     return SpecError(f"{path} cannot be written: {error.strerror or error}")
 
 
-def _parse_csv_round(line: bytes) -> int:
-    """Return the round, from 0, of a line of a table; -1 for the header."""
-    first = line.partition(b",")[0]
-    return -1 if first == b"round" else int(first) - 1
+def _parse_csv_line(line: bytes) -> tuple[int, float]:
+    """Return the round, from 0, and the seconds of a line of a table; -1 for the header."""
+    round, seconds = line.split(b",")[:2]
+    return (-1, 0.0) if round == b"round" else (int(round) - 1, float(seconds))
 
 
-def _parse_json_round(line: bytes) -> int:
+def _parse_json_line(line: bytes) -> tuple[int, float]:
     formats.check_line_version("metrics.file", line, formats.ROUNDS)
-    return int(msgspec.json.decode(line)["round"])
+    record = msgspec.json.decode(line)
+    return int(record["round"]), record.get("seconds", 0.0)

@@ -253,8 +253,8 @@ class NodeContext:
             reachable = tuple(sender for sender in senders if sender not in lost)
             needed = self.run.compute_quorum(reachable) if quorum is None else min(quorum, len(reachable))
             needed, deadline = (0, 0.0) if is_over else (needed, self.run.rounds.real_deadline)
-            mailbox = self.network.mailbox(self.id)
-            heard = await mailbox.collect(*key, reachable, needed, deadline, self.patience, self.run.f)
+            mailbox, grace = self.network.mailbox(self.id), self.run.rounds.grace
+            heard = await mailbox.collect(*key, reachable, needed, deadline, self.patience, self.run.f, grace)
             if len(reachable) < len(senders):
                 ages = self.run.find_stale_ages(self.id, t)
                 stale = {sender: self.run.get_sent_vector(sender, type, t - age) for sender, age in ages.items()}

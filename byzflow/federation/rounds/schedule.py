@@ -37,8 +37,10 @@ class Rounds:
     ----------
     fraction : share of the training nodes that is sampled for each round; at least one node.
     quorum : number of vectors that a node needs for a round; None for all but f.
-    deadline : seconds that a node waits for more vectors than its quorum; None to wait for all live nodes. Rounds in
-        which f nodes are late take at most 10 % more time in all, and one deadline for each of these nodes.
+    deadline : seconds that a node waits for more vectors than its quorum; None to wait for all live nodes. A node
+        that misses it is not waited for until it answers again. A second miss in a row pauses it for
+        10 f deadlines.
+    grace : seconds that a node waits after all but f vectors have arrived. A node that is always slower never counts.
     patience : seconds after which a node that waits for its quorum gives up, and the run ends; None to wait for ever.
     weights : weight of each node, such as its number of samples, for aggregators that take `sample_weights`; 1 by
         default.
@@ -82,6 +84,7 @@ class Rounds:
     stragglers: float = 0.0
     staleness: int = 0
     sizes: Mapping[NodeId, float] | None = field(default=None, repr=False)
+    grace: float | None = field(default=None, repr=False, kw_only=True)
     _examples: Mapping[NodeId, float] | None = field(default=None, repr=False, compare=False, kw_only=True)
     """The number of examples of each node, if its steps grow with it. Only the verdict uses it."""
 
@@ -100,7 +103,7 @@ class Rounds:
         for name in ("latency", "bandwidth"):
             if not 0 <= (value := getattr(self, name)) < math.inf:
                 raise FederationError(f"{name} must be a finite number >= 0, got {value!r}")
-        for name in ("deadline", "patience"):
+        for name in ("deadline", "patience", "grace"):
             if (value := getattr(self, name)) is not None and not value > 0:
                 raise FederationError(f"{name} must be > 0 seconds, or None, got {value!r}")
         if self.lockstep and self.real_deadline is not None:
@@ -176,6 +179,11 @@ class Run:
     _bridges: tuple[object, Mapping[NodeId, frozenset[NodeId]]] | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:
+        rounds = self.rounds
+        if rounds.grace is not None and (rounds.lockstep or rounds.virtual):
+            raise FederationError(f"grace={rounds.grace!r} needs real time: remove it, or lockstep and latency")
+        if rounds.grace is not None and not self.f and rounds.quorum is None:
+            raise FederationError(f"with f = 0, a round needs all nodes: remove grace={rounds.grace!r}, or set f")
         self.clocks = Clocks(self)
         self._sent: dict[tuple[str, int], dict[NodeId, Any]] = {}
 

@@ -4,32 +4,36 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 from torch import Tensor
 
-from byzflow.aggregation.state import link_or_copy
+from byzflow.aggregation.model_arrays import find_statistics
 from byzflow.common.metric_names import compute_sort_key
-from byzflow.common.output_files import check_kind
-from byzflow.errors import ModelError, NotWritten, SpecError
-from byzflow.federation.round_report import RoundReport
+from byzflow.common.output_files import link_or_copy
+from byzflow.errors import InvalidRun, ModelError, NotWritten
+from byzflow.federation.round_report import RoundReport, describe_divergence
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.checkpoint import Checkpoint
+from byzflow.federation.runtime.model_slot import ModelSlot
 from byzflow.federation.site_metrics import compute_robust_gain, summarize_sites
 from byzflow.learning.linear_solver import State
-from byzflow.learning.model_file import format_load_hint, save_model
+from byzflow.learning.model_file import format_load_hint
 from byzflow.learning.robust_fit import RobustFit, read_fit
 from byzflow.learning.trained_model import DESCRIPTION, read_model_file
 from byzflow.peers.network.messages import NodeId
 
 BEST_KEY = "best"
+DIVERGENCE_STEP = "lower the learning rate, and check that f covers all attackers"
 VALIDATION = "validation"
 MAX_LOSS_EXCESS = 0.01
 # The noise of a small test set stays below this share of the best loss.
 MAX_FIT_EXCESS = 0.5
+# Beside such a weight, float32 rounds away a whole initial one.
+MAX_WEIGHT = 2.0**24
 FetchArrays = Callable[[], Awaitable[Mapping[str, Tensor]]]
 
 
@@ -45,7 +49,8 @@ class ModelWriter:
     """Writes one node's model to a file. With `Checkpoint.best` the file keeps the round with the best such metric.
 
     A best round that cannot be written stays in memory until it can. If too few sites report at the end to compare the
-    last round with the best one, the file gets the last round, and the best one stays beside it.
+    last round with the best one, the file gets the last round, and the best one stays beside it. A model that has
+    diverged is never written.
     """
 
     def __init__(
@@ -58,10 +63,22 @@ class ModelWriter:
         self._unwritten: Mapping[str, Tensor] | None = None  # the arrays of the best round
         self._last: tuple[_Best | None, float] = None, 0.0  # the last round, and its gain over the best one
         self._cannot_compare = self._has_failed = self._is_overfitted = False
-        try:
-            check_kind(file, "a trained model of byzflow")
-        except SpecError:
-            warn(f"{file} holds something other than a trained model of byzflow, and this run will replace it")
+        self._slot = ModelSlot(Path(file))
+        self._history: Sequence[RoundReport] = ()
+        self._first_peaks: Mapping[str, float] = {}
+
+    async def begin(self, history: Sequence[RoundReport]) -> None:
+        """Follow the reports of the run. Raises before the first round if the model cannot be saved."""
+        self._history = history
+        self._first_peaks = _measure_peaks(await self._fetch_current_arrays())
+
+    def _describe_divergence(self, arrays: Mapping[str, Tensor]) -> str:
+        if self._run.solver is not None:  # it has no learning rate, and checks its own steps
+            return ""
+        for name, peak in _measure_peaks(arrays).items():
+            if peak > max(MAX_WEIGHT, self._first_peaks.get(name, 0.0)):  # a mask may be infinite from the start
+                return f"{name} has reached {peak:.3g}"
+        return describe_divergence(self._history)
 
     @property
     def is_outdated(self) -> bool:
@@ -93,6 +110,7 @@ class ModelWriter:
 
     def resume(self, was_outdated: bool) -> None:
         """Remember the best round that an earlier process of this run has written. Its checkpoint has the flag."""
+        self._slot.is_resumed = True
         if self._metric is not None:
             with suppress(ModelError, KeyError, msgspec.MsgspecError):
                 _, metadata = read_model_file(Path(self.file))
@@ -123,8 +141,10 @@ class ModelWriter:
             self._cannot_compare = True
         self._last = candidate if gain is not None else None, gain or 0.0
         if gain is not None and gain > 0:
-            self._unwritten, self._best = await self._fetch_arrays(), candidate
-            await self.save_or_warn(report.round + 1)
+            arrays = await self._fetch_arrays()
+            if not self._describe_divergence(arrays):
+                self._unwritten, self._best = arrays, candidate
+                await self.save_or_warn(report.round + 1)
 
     def _prefer_fit(self, report: RoundReport, is_evaluated: bool) -> None:
         """Let a settled fit replace the best round, unless it tests far worse, as with many columns and few rows."""
@@ -159,24 +179,40 @@ class ModelWriter:
             self._has_failed = True
 
     async def save(self, rounds: int, is_end: bool = False) -> None:
-        """Let the file hold the best round, or else the model after so many rounds. Raises NotWritten."""
+        """Let the file hold the best round, or else the model after so many rounds.
+
+        Raises NotWritten, and at the end InvalidRun if the run has diverged without a best round.
+        """
         if is_end and self._keeps_fit and not self._is_overfitted:
             self._best = self._unwritten = None
         if is_end and self._run.solver is not None:
             await self._prefer_last_round()
         if self._best is not None and self._unwritten is not None:
             extra = {BEST_KEY: msgspec.json.encode(self._best).decode()}
-            await asyncio.to_thread(save_model, self.file, self._unwritten, self._best.rounds, self._metadata | extra)
+            await asyncio.to_thread(
+                self._slot.write, self._unwritten, self._best.rounds, self._metadata | extra, is_end
+            )
             self._unwritten = None
         if self._best is None:
-            await asyncio.to_thread(save_model, self.file, await self._fetch_arrays(), rounds, self._metadata)
-        elif is_end and self._cannot_compare:
-            await self._replace_best_by_last(self._best, rounds)
+            await self._save_current(rounds, is_end)
+        elif is_end:
+            await asyncio.to_thread(self._slot.finish)
+            if self._cannot_compare:
+                await self._replace_best_by_last(self._best, rounds)
         self._has_failed = False
+
+    async def _save_current(self, rounds: int, is_end: bool) -> None:
+        arrays = await self._fetch_arrays()
+        evidence = self._describe_divergence(arrays)
+        if not evidence:
+            await asyncio.to_thread(self._slot.write, arrays, rounds, self._metadata, is_end)
+        elif is_end:
+            self._slot.withdraw()
+            raise InvalidRun(f"the model has diverged, and is not saved to {self.file}: {evidence}; {DIVERGENCE_STEP}")
 
     async def _replace_best_by_last(self, best: _Best, rounds: int) -> None:
         arrays, file = await self._fetch_arrays(), Path(self.file)
-        if not all(bool(array.isfinite().all()) for array in arrays.values()):
+        if self._describe_divergence(arrays):
             return
         kept = file.with_stem(f"{file.stem}-round-{best.rounds}")
         kept = kept.with_stem(f"{kept.stem}-{file.stat().st_mtime_ns}") if kept.exists() else kept
@@ -184,7 +220,7 @@ class ModelWriter:
             link_or_copy(file, kept)
         except OSError as error:
             raise NotWritten(f"no model was written to {kept}: {error}") from None
-        await asyncio.to_thread(save_model, file, arrays, rounds, self._metadata)
+        await asyncio.to_thread(self._slot.write, arrays, rounds, self._metadata, True)
         self._best = None
         self._warn(
             f"the last round cannot be compared with round {best.rounds}, the best one until then, because too few "
@@ -225,3 +261,17 @@ class ModelWriter:
             return None
         sites = [(node, own[name]) for node, own in report.sites.items() if from_sites and name in own]
         return _Best(name, value, report.round + 1, sites)
+
+
+def _measure_peaks(arrays: Mapping[str, Tensor]) -> dict[str, float]:
+    """Return the largest magnitude in each floating array, and Inf for NaN. Statistics may be as large as the data."""
+    statistics = find_statistics(arrays)
+    peaks = {}
+    for name, array in arrays.items():
+        if array.is_floating_point() and array.numel():
+            peak = float(array.abs().max())
+            if not math.isfinite(peak):
+                peaks[name] = math.inf
+            elif name not in statistics:
+                peaks[name] = peak
+    return peaks

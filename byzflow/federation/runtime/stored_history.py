@@ -16,16 +16,17 @@ from typing import Any
 
 import msgspec
 
-from byzflow.aggregation.history_file import EARLIER, HistoryFile
+from byzflow.aggregation.history_file import EARLIER, MAX_HELD_BYTES, MAX_HELD_ROUNDS, HistoryFile
 from byzflow.errors import CheckpointError
 from byzflow.federation.round_report import RoundReport
 from byzflow.peers.network.messages import NodeId
 
 log = getLogger("byzflow")
-MAX_HELD_REPORTS = 50
 MAX_LOST_REPORTS = 1_000_000
 Row = tuple[int, float, list[NodeId] | None, dict[str, float], list[tuple[NodeId, str]], str]
-"""A stored report: round, seconds, connected nodes, metrics, events and problem."""
+"""A stored report: round, seconds, connected nodes, metrics, events and problem. Its other fields follow, by name."""
+ROW_FIELDS = ("round", "seconds", "connected", "metrics", "events", "problem")
+DEFAULTS = {name: value for name, value in vars(RoundReport(0, 0.0, ())).items() if name not in ROW_FIELDS}
 
 
 class StoredHistory:
@@ -33,23 +34,26 @@ class StoredHistory:
 
     def __init__(self, checkpoint: Path) -> None:
         self._file = HistoryFile(checkpoint)
+        self._held: list[str] = []  # the reports that the file lacks
 
-    def store_reports(self, history: Sequence[RoundReport]) -> dict[str, Any]:
-        """Return the entries of a checkpoint for these reports. Raises NotWritten."""
-        latest = _encode_reports(history, self._file.lines)
-        if len(latest) > MAX_HELD_REPORTS:
-            self._file.append_lines(latest)
-            latest = []
+    def store_reports(self, history: Sequence[RoundReport], running: RoundReport | None = None) -> dict[str, Any]:
+        """Return the entries of a checkpoint for these reports, and one that is not complete. Raises NotWritten."""
+        self._held += _encode_reports(history, self._file.lines + len(self._held))
+        if len(self._held) > MAX_HELD_ROUNDS or sum(map(len, self._held)) > MAX_HELD_BYTES:
+            self._file.append_lines(self._held)
+            self._held = []
+        latest = self._held if running is None else self._held + _encode_reports([running], 0)
         return {"history": f"[{','.join(latest)}]"} | self._file.describe()
 
     def load_reports(self, saved: Mapping[str, Any]) -> list[RoundReport]:
         """Return all reports of a checkpoint, and go on behind them."""
-        rows = [*(self._read_earlier_rows(saved[EARLIER]) if EARLIER in saved else ()), *json.loads(saved["history"])]
+        rows = self._read_earlier_rows(saved[EARLIER]) if EARLIER in saved else []
         reports = []
         nodes: tuple[NodeId, ...] = ()
-        for round, seconds, connected, metrics, events, problem in rows:
+        for round, seconds, connected, metrics, events, problem, *more in rows + json.loads(saved.get("history", "[]")):
             nodes = nodes if connected is None else tuple(connected)
-            reports.append(RoundReport(round, seconds, nodes, metrics, events=dict(events), problem=problem))
+            details = _decode_details(*more) if more else {}
+            reports.append(RoundReport(round, seconds, nodes, metrics, events=dict(events), problem=problem, **details))
         return reports
 
     def _read_earlier_rows(self, earlier: Mapping[str, Any]) -> list[Any]:
@@ -73,10 +77,10 @@ class StoredHistory:
 def _read_whole_rows(data: bytes) -> list[Any]:
     """Return the rows of a file of reports, up to the first invalid one."""
     rows: list[Any] = []
-    with suppress(ValueError, msgspec.ValidationError, RecursionError):
+    with suppress(ValueError, TypeError, LookupError, msgspec.ValidationError, RecursionError):
         for number, line in enumerate(data.splitlines()):
-            row = msgspec.convert(json.loads(line), Row)
-            if row[0] != number:
+            row = json.loads(line)
+            if msgspec.convert(row[: len(ROW_FIELDS)], Row)[0] != number:
                 break
             rows.append(row)
     return rows
@@ -89,5 +93,28 @@ def _encode_reports(history: Sequence[RoundReport], start: int) -> list[str]:
         now = history[index]
         nodes = None if index > start and history[index - 1].connected == now.connected else now.connected
         row = [now.round, now.seconds, nodes, dict(now.metrics), [*now.events.items()], now.problem]
-        lines.append(json.dumps(row, separators=(",", ":")))
+        lines.append(json.dumps([*row, _encode_details(now)], separators=(",", ":")))
     return lines
+
+
+def _encode_details(report: RoundReport) -> dict[str, Any]:
+    details = {name: getattr(report, name) for name in DEFAULTS if getattr(report, name) != DEFAULTS[name]}
+    return {name: value if name == "basis" else _encode_value(value) for name, value in details.items()}
+
+
+def _decode_details(details: Mapping[str, Any]) -> dict[str, Any]:
+    known = {name: value for name, value in details.items() if name in DEFAULTS}
+    return {name: value if name == "basis" else _decode_value(value) for name, value in known.items()}
+
+
+def _encode_value(value: Any) -> Any:
+    """Return a table as pairs, because JSON would turn the ids of nodes into texts."""
+    if isinstance(value, Mapping):
+        return {"pairs": [(key, _encode_value(entry)) for key, entry in value.items()]}
+    return value
+
+
+def _decode_value(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _decode_value(entry) for key, entry in value["pairs"]}
+    return tuple(value) if isinstance(value, list) else value

@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING, Any
 from byzflow.actors.mailbox import Mailbox, Message
 from byzflow.common.name_lists import join_names
 from byzflow.errors import FederationError, MailboxFull, NotANeighbour, QuorumLost
+from byzflow.peers.network.deadlines import MissedDeadlines
 from byzflow.peers.network.messages import SUPERVISOR, Heard, NodeId
 from byzflow.peers.network.quantized import wrap_values
 from byzflow.topology.graph import Topology
+from byzflow.verdicts.pace import StepTimes
 
 if TYPE_CHECKING:
     from byzflow.topology.varying import Varying
@@ -24,58 +26,8 @@ log = getLogger("byzflow")
 MAX_ROUNDS_AHEAD = 2  # rounds that a sender may be ahead
 FIRST_WAIT_WARNING_S = 60.0  # a mailbox then logs the senders that it waits for, and again after twice as long
 MAX_QUEUED_PER_SENDER = 64  # messages outside of rounds
-DELAY_MEMORY_DEADLINES = 11  # late senders may cost one deadline in so many, so rounds take at most 10 % longer
 MAX_TYPES_PER_SENDER = 32
 MAX_NAMED_NODES = 10
-
-
-@dataclass
-class _Delay:
-    """The seconds that were spent on waiting for a sender alone, and the time at which they are forgotten."""
-
-    expires_at: float
-    seconds: float = 0.0
-
-
-def compute_wait_end(
-    now: float, has_quorum: bool, delays: Sequence[float], complete_at: float, max_wait: float, patience: float
-) -> float:
-    """Return the time until which a mailbox waits for further messages of a round. At `now` or earlier the wait ends.
-
-    All times are in seconds since the wait began.
-
-    1. Too few values are there: until `patience`. Then the quorum is lost.
-    2. No sender is silent: no longer.
-    3. Each silent sender has cost `max_wait` seconds lately: no longer.
-    4. Otherwise until `max_wait`, or earlier: `max_wait` after `complete_at`, less the smallest of the `delays`.
-
-    Parameters
-    ----------
-    has_quorum : whether the quorum is there, or all have answered.
-    delays : for each silent sender, the seconds that were lately spent on it alone.
-    complete_at : when all but f had sent; inf if they have not.
-    max_wait : the deadline, or the patience if that is shorter.
-    """
-    if not has_quorum:
-        return patience
-    if not delays or min(delays) >= max_wait:
-        return now
-    return min(max_wait, complete_at + max_wait - min(delays))
-
-
-def _measure_delays(
-    senders: Sequence[NodeId],
-    silent: Sequence[NodeId],
-    arrivals: Mapping[NodeId, float],
-    complete_at: float,
-    now: float,
-    deadline: float | None,
-) -> dict[NodeId, float]:
-    """Return the seconds that a wait spent on each late sender. Without a deadline, only silent ones are late."""
-    late = dict.fromkeys(silent, now - complete_at if complete_at < math.inf else now)
-    if deadline is not None:
-        late |= {node: arrivals[node] - complete_at for node in senders if arrivals.get(node, 0.0) > complete_at}
-    return late
 
 
 class NodeMailbox(Mailbox):
@@ -105,7 +57,8 @@ class NodeMailbox(Mailbox):
         self._lost: set[NodeId] = set()
         self._replacing: set[NodeId] = set()
         self._replaced_at = -math.inf  # when the last worker was replaced
-        self._delays: dict[NodeId, _Delay] = {}
+        self.missed = MissedDeadlines()
+        self.times = StepTimes()
         self._changed = asyncio.Event()
         self._owner, self._awaited = owner, dict[tuple[str, int], list[NodeId]]()
 
@@ -118,6 +71,7 @@ class NodeMailbox(Mailbox):
         """Keep a message, or refuse it and count the reason. Return whether it was kept; a wrong one never raises."""
         sender, round = message.sender, message.round
         reason = self._find_refusal_reason(message, sender)
+        self.missed.add_late_answer(sender)
         if reason is None and round is None:
             try:
                 self.put(message)
@@ -165,6 +119,7 @@ class NodeMailbox(Mailbox):
         """Wait for this node again, and count it in quorums."""
         self._down.discard(sender)
         self._lost.discard(sender)
+        self.missed.forget([sender])
         self._changed.set()
 
     def mark_replacing(self, sender: NodeId, over: bool = False) -> None:
@@ -190,16 +145,15 @@ class NodeMailbox(Mailbox):
         deadline: float | None = None,
         patience: float | None = None,
         f: int = 1,
+        grace: float | None = None,
     ) -> Heard:
         """Return the messages of one type and round from these senders.
 
         A sender that has no value for the round sends None. Once `quorum` values are there, the call waits for the
         other senders until `deadline`, and never longer than `patience`, both in seconds.
 
-        The last `f` senders together make rounds at most 10 % longer. So the mailbox counts how long it waits for each
-        sender after all but f have sent. Once this is a whole deadline, the sender only counts if it is in time, until
-        `DELAY_MEMORY_DEADLINES` * f deadlines are over. Without a deadline, this holds for senders that are silent
-        until `patience`.
+        With `grace`, it waits at most so many seconds after all but `f` have sent. It does not wait for a sender that
+        has lately missed the deadline, or else the patience; see `MissedDeadlines`.
 
         Raises QuorumLost after `patience` seconds without the quorum, and Stopped at the end of the run. The patience
         begins anew when a node has got a new worker.
@@ -207,11 +161,10 @@ class NodeMailbox(Mailbox):
         loop, slowest = asyncio.get_running_loop(), max(1, f)
         began = loop.time()
         arrivals: dict[NodeId, float] = {}
-        complete_at = math.inf  # when all but the slowest had sent
         patience = math.inf if patience is None else patience
         max_wait = patience if deadline is None else min(deadline, patience)
+        quorum_end = max_wait
         warn_at = FIRST_WAIT_WARNING_S
-        self._forget_expired_delays(began)
         while True:
             self._changed.clear()
             self._raise_if_stopped()
@@ -222,11 +175,13 @@ class NodeMailbox(Mailbox):
             senders, quorum = self._drop_lost_senders(senders, quorum, inbox)
             present, missing, silent = self._classify_senders(senders, inbox)
             has_quorum = len(present) >= quorum or all(sender in inbox for sender in senders)
-            if has_quorum and len(silent) <= slowest:
-                complete_at = min(complete_at, now)
-            delays = [self._delays[node].seconds if node in self._delays else 0.0 for node in silent]
-            paused = now if self._replacing else max(0.0, self._replaced_at - began)
-            end = compute_wait_end(now, has_quorum, delays, complete_at, max_wait, paused + patience)
+            if grace is not None and has_quorum and len(silent) <= slowest:
+                quorum_end = min(quorum_end, now + grace)
+            awaited = self.missed.select_awaited(silent, began)
+            if has_quorum:
+                end = quorum_end if awaited else now
+            else:
+                end = patience + (now if self._replacing else max(0.0, self._replaced_at - began))
             if now >= end:
                 if has_quorum:
                     break
@@ -242,8 +197,11 @@ class NodeMailbox(Mailbox):
                 await self._wait_for_change(min(end, warn_at) - now)
             finally:
                 self._awaited.pop((type, round), None)
-        late = _measure_delays(senders, silent, arrivals, complete_at, now, deadline)
-        self._add_delays(late, began + DELAY_MEMORY_DEADLINES * slowest * max_wait)
+        self.missed.forget(arrivals)
+        if now >= max_wait:
+            self.missed.add_misses(awaited, began + now, max_wait, f)
+        if deadline:
+            self.times.add_step(began, now, arrivals, awaited)
         messages = self._rounds.pop((type, round), {})
         values = wrap_values({sender: messages[sender].value for sender in present})
         return Heard(values, tuple(missing), tuple(silent))
@@ -267,13 +225,6 @@ class NodeMailbox(Mailbox):
             else:
                 missing.append(sender)
         return present, missing, [sender for sender in missing if sender not in inbox and sender not in self._down]
-
-    def _forget_expired_delays(self, now: float) -> None:
-        self._delays = {sender: delay for sender, delay in self._delays.items() if delay.expires_at > now}
-
-    def _add_delays(self, late: Mapping[NodeId, float], expires_at: float) -> None:
-        for sender, seconds in late.items():
-            self._delays.setdefault(sender, _Delay(expires_at)).seconds += seconds
 
     def _find_refusal_reason(self, message: Message, sender: NodeId) -> str | None:
         if not self._may_send(message):

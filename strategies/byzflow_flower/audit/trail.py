@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cached_property
@@ -58,6 +59,10 @@ class AuditTrail:
     _last_line = b""  # of that round's training, in the file
     unchanged_rounds = 0
     """The last rounds in a row with an update of zero, or in which the strategy returned no model."""
+    restored: Sequence[RoundAudit] = ()
+    """The audits before a resume, for the verdict."""
+    unsaved: list[tuple[str, int, bytes]] | None = None
+    """With a checkpoint, the step, round and line of each audit that it lacks. `write_saved_round` follows it."""
 
     def __init__(self, exclude_after: int | None, file: str | Path | None, tensorboard: str | Path | None) -> None:
         self.training: list[RoundAudit] = []
@@ -72,7 +77,7 @@ class AuditTrail:
 
     def __getstate__(self) -> dict[str, Any]:
         folder = None if self._board is None else self._board.get_logdir()  # a writer holds a thread
-        return vars(self) | {"_board": None, "board folder": folder, "_written_reputation": None}
+        return vars(self) | {"_board": None, "board folder": folder, "_written_reputation": None, "unsaved": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -100,15 +105,40 @@ class AuditTrail:
     def file(self) -> Path | None:
         return self._file
 
+    @property
+    def latest(self) -> RoundAudit:
+        """The last round of training. A checkpoint ends with one."""
+        return (self.training or self.restored)[-1]
+
+    def restore(self, lines: Sequence[bytes], checkpoint: Path) -> None:
+        """Continue after the audits of a checkpoint, and let the file have each of them once."""
+        self.restored = audit_file.parse_audits([line.decode() for line in lines], checkpoint)
+        if self._file is None or not lines:
+            return
+        try:
+            last_line = audit_file.restore_file(self._file, lines, is_rewound=bool(self.abandoned))
+        except OSError as error:
+            log(WARNING, "the audit may lack or repeat a round: %s", error)
+            return
+        if self.restored[-1].server_round == self.last_round:
+            self._last_line = last_line
+
+    def write_saved_round(self) -> None:
+        """Write the round of training that waits for its checkpoint. A kill between the two then repeats no line."""
+        for step, number, line in self.unsaved or ():
+            if step == "train":
+                self._append_line(number, line)
+        self.unsaved = []
+
     def judge_run(self) -> Verdict | None:
         """Return the verdict of the last run."""
-        runs = audit_file.split_runs(self.training)
+        runs = audit_file.split_runs([*self.restored, *self.training])
         if not runs:
             return None
         rounds = convert_run([*runs[-1], *self.evaluation[self._earlier_evaluations :]])
         verdict = judge_rounds(rounds)
         has_failed_round = any(round.problem for round in rounds)
-        if self.unchanged_rounds >= len(runs[-1]) and not has_failed_round:
+        if self.unchanged_rounds >= len(rounds) and not has_failed_round:
             return replace(verdict, training={**verdict.training, "unchanged": UNCHANGED})
         return verdict
 
@@ -119,7 +149,7 @@ class AuditTrail:
             return
         dropouts = set(self._changes.list_dropouts(len(self.training))).intersection(self.members or ())
         names = {name_node(node, self.names.get(node)) for node in dropouts}
-        level = WARNING if needs_attention(verdict, names) or self.training[-1].unmatched_exclusions else INFO
+        level = WARNING if needs_attention(verdict, names) or self.latest.unmatched_exclusions else INFO
         for line in verdict.lines():
             log(level, "%s", line)
 
@@ -163,10 +193,10 @@ class AuditTrail:
         self, audit: RoundAudit, asked: Collection[int] = (), reports: Mapping[int, object] | None = None
     ) -> None:
         """Record an evaluation. `reports` has the metrics of each client."""
-        if reports and self.training:
+        if reports and (self.training or self.restored):
             numbers = {node: _select_numbers(metrics, MAX_READ_METRICS) for node, metrics in reports.items()}
             medians = compute_medians(numbers)
-            kept = select_reports(numbers, medians, self.training[-1], self._kept_reports)
+            kept = select_reports(numbers, medians, self.latest, self._kept_reports)
             audit = replace(audit, self_reported=kept, self_reported_medians=medians)
         audit = self._add_names_and_time(audit)
         self.evaluation.append(audit)
@@ -190,7 +220,7 @@ class AuditTrail:
     def finish_run(self) -> None:
         """Add what was measured on the final model to the last round, whose line is in the file already."""
         self.last_round = None
-        basis = self.training[-1].basis
+        basis = self.latest.basis
         if self._server_metrics:
             basis["final_metrics"] = dict(self._server_metrics)
         try:
@@ -208,21 +238,38 @@ class AuditTrail:
         return replace(audit, names=names, client_ids=cids, time=datetime.now(UTC).isoformat(timespec="seconds"))
 
     def _write_outputs(self, audit: RoundAudit, before: RoundAudit | None = None) -> None:
-        if self._file is None and self._board is None:
-            return
-        is_final = audit.step == "train" and audit.server_round == self.last_round
-        try:
-            line = b"" if self._file is None else audit_file.append_audit(self._file, audit, before, is_final)
-            if audit.step == "train":
+        is_training = audit.step == "train"
+        if self._file is not None or self.unsaved is not None:
+            is_final = is_training and audit.server_round == self.last_round
+            line = audit_file.encode_audit(audit, before, is_final)
+            if is_training:
                 self._written_reputation = self.reputation
             if is_final:
                 self._last_line = line
-            if self._board is not None:
+            if self.unsaved is not None:
+                self.unsaved.append((audit.step, audit.server_round, line))
+            if self.unsaved is None or not is_training:
+                self._append_line(audit.server_round, line)
+        if self._board is not None:
+            with _warn_of_full_disk(audit.server_round):
                 for name, value in audit.by_node().items():
                     self._board.add_scalar(f"{audit.step}/{name}", value, audit.server_round)
                 self._board.flush()
-        except OSError as error:  # a full disk must not end the training
-            log(WARNING, "the audit of round %d is not written: %s", audit.server_round, error)
+
+    def _append_line(self, number: int, line: bytes) -> None:
+        if self._file is not None:
+            written, self._written_reputation = self._written_reputation, None  # after a failure, a line is whole
+            with _warn_of_full_disk(number):
+                audit_file.append_lines(self._file, [line])
+                self._written_reputation = written
+
+
+@contextmanager
+def _warn_of_full_disk(number: int) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:  # it must not end the training
+        log(WARNING, "the audit of round %d is not written: %s", number, error)
 
 
 def _select_numbers(metrics: object, count: int = MAX_METRICS) -> dict[str, float]:

@@ -18,7 +18,9 @@ from byzflow.verdicts.recovery import format_exclusion
 from byzflow.verdicts.rounds import FLOWER
 from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow_flower.arrays.npy import encode_array
+from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.robust.privacy import ServerNoise
+from byzflow_flower.robust.run_settings import RunSettings
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.stored_metrics import EVALUATE, SERVER, TRAIN, StoredMetrics
 from byzflow_flower.robust.strategy_state import StrategyState
@@ -57,6 +59,7 @@ class ResumableRun(Strategy):
     ----------
     strategy : the strategies that it wraps are saved with their changing attributes, such as the moments of FedAdam.
     file : the checkpoint. If it exists, the run resumes after its rounds.
+    trail, settings : the audit, and the settings that a finished run must still have.
     get_state, set_state : return and restore the rest of the strategy's state.
     noise : the wrapper whose accountant is saved too. Then no round may be lost, because its epsilon would be.
     get_notes : if it is given, earlier checkpoints are kept, each with the result of `make_notes`.
@@ -64,19 +67,23 @@ class ResumableRun(Strategy):
     Raises
     ------
     CheckpointError : the file is damaged, or no checkpoint of a Flower run.
-    FederationError : the checkpoint has another model, or more rounds than this run.
+    FederationError : the checkpoint has another model, more rounds than this run, or as many with other settings.
     """
 
     def __init__(
         self,
         strategy: Strategy,
         file: Path,
+        trail: AuditTrail,
+        settings: RunSettings,
         get_state: Callable[[], Mapping[str, Any]],
         set_state: Callable[[Mapping[str, Any]], None],
         noise: ServerNoise | None = None,
         get_notes: Callable[[], Mapping[str, Any]] | None = None,
     ) -> None:
         self.strategy, self.file, self.get_state = strategy, file, get_state
+        self._trail, self._settings = trail, settings
+        trail.unsaved = []
         self.rounds: int | None = None  # of the whole run; a strategy's own loop may not tell them
         self.finished = 0
         self.abandoned: tuple[int, ...] = ()
@@ -108,12 +115,15 @@ class ResumableRun(Strategy):
             self._discarded_rounds = saved.get(kept_checkpoints.DISCARDED)
             self.model = ArrayRecord({name: encode_array(values) for name, values in saved["model"].items()})
             self._metrics.load(saved)
+            settings.load(saved)
             self._attributes = saved["strategy"]
             self._attack_state = saved.get("attack", {})
             self._restore_strategies()
             set_state(saved["kept"])
             if noise is not None:
                 noise.restore_accountant(saved.get("accountant"), file)
+        if get_notes is not None:
+            kept_checkpoints.keep_resumed_checkpoint(file, self.finished)
 
     def warn_of_readmitted_nodes(self, excluded: Collection[int]) -> None:
         """Warn if `exclude_nodes` lacks a node that the saved run excluded, or that its rollback was to exclude."""
@@ -141,17 +151,22 @@ class ResumableRun(Strategy):
             self._attacking_grid = cast(AttackingGrid, grid)
             if self._attack_state:
                 self._attacking_grid._set_attack_state(self._attack_state)
+        self._settings.record_config(config)
         if server_round > self.finished:
             self.model = arrays
             if self._get_notes is not None and not self._has_checkpoint:
                 self._has_checkpoint = True
                 self._save_round(0)  # an attack may begin at once, and a new run would forget the spent privacy
-            return self.strategy.configure_train(server_round, arrays, config, grid)
+            messages = self.strategy.configure_train(server_round, arrays, config, grid)
+            self._settings.record_config(config)
+            return messages
         if not self._model_checked:
             self._model_checked = True
             if name := _find_mismatched_array(arrays, self.model):
                 raise FederationError(f"{self.file} holds another model (array {name!r} differs): use another folder")
             self._log_resumption()
+            with memory.as_checkpoint_error(self.file):
+                self._trail.restore(self._metrics.pop_audits(), self.file)
             logger.disabled = True  # Flower would log each finished round again
             self._restore_strategies()  # the strategy's own loop may have set them for a new run
         return []
@@ -163,10 +178,15 @@ class ResumableRun(Strategy):
             if server_round == self.finished:
                 self._restore_strategies()  # the loop may have counted the finished rounds again
             return self.model.copy(), self._metrics.get(TRAIN, server_round)
-        arrays, metrics = self.strategy.aggregate_train(server_round, replies)
-        self.model = self.model if arrays is None else arrays
-        self._metrics.add(TRAIN, server_round, metrics)
-        self._save_round(server_round)
+        try:
+            arrays, metrics = self.strategy.aggregate_train(server_round, replies)
+            self.model = self.model if arrays is None else arrays
+            self._metrics.add(TRAIN, server_round, metrics)
+            for audit in self._trail.unsaved or ():
+                self._metrics.add_audit(*audit)
+            self._save_round(server_round)
+        finally:
+            self._trail.write_saved_round()
         return arrays, metrics
 
     def configure_evaluate(
@@ -201,7 +221,7 @@ class ResumableRun(Strategy):
         logger.disabled = self._log_was_disabled
 
     def _log_resumption(self) -> None:
-        """Log how many rounds are done. Raises FederationError if the run has fewer."""
+        """Log how many rounds are done. Raises FederationError if the run has fewer, or is another finished one."""
         if self.rounds is None:
             logger.info("Resumed from %s: %d rounds are done", self.file, self.finished)
             return
@@ -213,6 +233,7 @@ class ResumableRun(Strategy):
         if self.finished < self.rounds:
             logger.info("%s", resumed)
         else:
+            self._settings.check_finished_run(self.file)
             logger.warning("%s, so no client trains; to train on, raise num_rounds", resumed)
 
     def _save_round(self, server_round: int) -> None:
@@ -231,7 +252,7 @@ class ResumableRun(Strategy):
         if self._get_notes is not None:
             state |= self._get_notes()
         try:
-            memory.save_state(self.file, state | self._metrics.store())
+            memory.save_state(self.file, state | self._settings.store() | self._metrics.store())
         except CheckpointError as error:
             if self._noise is not None:
                 raise CheckpointError(

@@ -34,7 +34,7 @@ def log_verdict_after(trail: AuditTrail) -> Iterator[None]:
         yield
     finally:
         del _WAITING[trail]
-        if len(trail.training) > rounds:
+        if len(trail.training) > rounds or trail.restored:
             trail.finish_run()
             trail.log_verdict()
 

@@ -18,14 +18,16 @@ from flwr.serverapp.strategy import Result, Strategy
 from byzflow.aggregation.choice import DEFAULT_NUM_ROUNDS
 from byzflow.aggregation.loss_calls import LossCalls
 from byzflow.aggregation.server_loss import measure_loss
+from byzflow.common.run_folder import lock_checkpoint
 from byzflow.errors import FederationError
 from byzflow_flower.audit.round_audit import CLIENT_ERROR
 from byzflow_flower.robust.checkpoint import ResumableRun
 from byzflow_flower.robust.log_filter import log_verdict_after
 from byzflow_flower.robust.run import RobustRun
+from byzflow_flower.robust.run_settings import RunSettings
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.waiting import Sampling
-from byzflow_flower.robust.wrapping import wrap_with_outer_steps
+from byzflow_flower.robust.wrapping import list_nested_strategies, wrap_with_outer_steps
 
 if TYPE_CHECKING:
     from byzflow_flower.robust.strategy import Robust
@@ -43,7 +45,7 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
         run.make_node_check(robust.rule).check_fixed_grid(Sampling(robust.strategy, "train", "nodes"), grid)
     prepare_loop = partial(_prepare_flower_loop, robust, run, knows_rounds=rounds is not None)
     earlier_rounds = len(run.trail.training)
-    with log_verdict_after(run.trail), call.share_timeout(), closing(run):
+    with lock_checkpoint(run.checkpoint), log_verdict_after(run.trail), call.share_timeout(), closing(run):
         run.stragglers.watches_run = True
         for argument in (*call.args, *call.kwargs.values()):  # a strategy's own loop may have another name for it
             if argument is grid or isinstance(argument, Grid):
@@ -59,7 +61,7 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
             result = wrap_with_outer_steps(robust.strategy, robust, prepare_loop).start(*call.args, **call.kwargs)
         if not run.uses_flower_loop:  # it may have called no step at all
             run.wrapped.warn_of_own_loop()
-        if _needs_final_loss(run) and len(run.trail.training) > earlier_rounds:
+        if _needs_final_loss(run) and (len(run.trail.training) > earlier_rounds or run.trail.restored):
             _record_final_loss(run, result)
         if run.rounds > 1:  # an app that asks for single rounds decides itself when to give up
             _raise_if_untrained(run, robust.f)
@@ -73,11 +75,11 @@ def _needs_final_loss(run: RobustRun) -> bool:
 
 
 def _record_final_loss(run: RobustRun, result: Result) -> None:
-    basis = run.trail.training[-1].basis
+    basis = run.trail.latest.basis
     if "loss" not in basis or not isinstance(result, Result) or not result.arrays:
         return
     try:
-        sent_part = ArrayRecord({name: result.arrays[name] for name in run.aggregator.model.record})
+        sent_part = ArrayRecord({name: result.arrays[name] for name in run.aggregator.model.record or result.arrays})
         loss = measure_loss(LossCalls(run.aggregator), sent_part)
     except Exception as error:  # the training is done, and only the verdict needs this number
         getLogger("flwr").warning("the validation loss of the final model is unknown: %.200r", error)
@@ -139,7 +141,14 @@ def _open_checkpoint(robust: Robust, run: RobustRun, file: Path) -> ResumableRun
         run.restore_state(robust, state["memory"], file)
 
     get_notes = partial(run.make_checkpoint_notes, robust) if run.trail.kept_folder else None
-    run.resumable = ResumableRun(robust, file, get_state, set_state, run.aggregator.noise, get_notes)
+    rule = robust.rule
+    options: dict[str, Any] = {"aggregator": str(rule.aggregator), "f": rule.f, "fraction": rule.fraction}
+    options |= {name: sorted(nodes) for name, nodes in run.get_node_options().items()}
+    options |= {"examples_cap": robust.examples_cap, "server_loss": rule.has_validation}
+    settings = RunSettings(options, list_nested_strategies(robust.strategy))
+    run.resumable = ResumableRun(
+        robust, file, run.trail, settings, get_state, set_state, run.aggregator.noise, get_notes
+    )
     run.trail.abandoned = run.resumable.abandoned
     run.resumable.warn_of_readmitted_nodes(run.trail.set_aside)
     if run.trail.kept_folder:

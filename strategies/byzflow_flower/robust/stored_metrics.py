@@ -1,4 +1,4 @@
-"""The metrics of a run's finished rounds. A checkpoint holds the latest ones, and a file beside it the others."""
+"""The metrics and audits of a run's rounds. A checkpoint holds the latest ones, and a file beside it the others."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from typing import Any
 
 from flwr.app import MetricRecord
 
-from byzflow.aggregation.history_file import EARLIER, HistoryFile
+from byzflow.aggregation.history_file import EARLIER, MAX_HELD_BYTES, MAX_HELD_ROUNDS, HistoryFile
 
 logger = getLogger("flwr")  # Flower's own
-KINDS = TRAIN, EVALUATE, SERVER = "train", "evaluate", "server"
-MAX_HELD_ROUNDS = 50
+TRAIN, EVALUATE, SERVER = "train", "evaluate", "server"
+AUDITS = {TRAIN: "train audit", EVALUATE: "evaluate audit"}
+KINDS = TRAIN, EVALUATE, SERVER, *AUDITS.values()
 ByKind = dict[str, dict[int, dict[str, Any]]]
 
 
@@ -37,12 +38,25 @@ class StoredMetrics:
         metrics = self._all[kind].get(server_round)
         return None if metrics is None else MetricRecord(dict(metrics))
 
+    def add_audit(self, step: str, server_round: int, line: bytes) -> None:
+        self._latest[AUDITS[step]][server_round] = {"line": line.decode()}
+
+    def pop_audits(self) -> list[bytes]:
+        """Return the lines of the audit that `load` has read, in their order."""
+        train, evaluate = (self._all[kind] for kind in AUDITS.values())
+        entries = [
+            step.pop(number) for number in sorted({*train, *evaluate}) for step in (train, evaluate) if number in step
+        ]
+        return [entry["line"].encode() for entry in entries]
+
     def store(self) -> dict[str, Any]:
         """Return the entries of a checkpoint. Raises NotWritten."""
-        if max(map(len, self._latest.values())) > MAX_HELD_ROUNDS:
-            self._file.append_lines([json.dumps(self._latest)])
+        text = json.dumps(self._latest)
+        if max(map(len, self._latest.values())) > MAX_HELD_ROUNDS or len(text) > MAX_HELD_BYTES:
+            self._file.append_lines([text])
             self._latest = {kind: {} for kind in KINDS}
-        return {"metrics": json.dumps(self._latest)} | self._file.describe()
+            text = "{}"
+        return {"metrics": text} | self._file.describe()
 
     def load(self, saved: Mapping[str, Any]) -> None:
         """Take the metrics of a checkpoint. Without its history, the run goes on with a warning."""

@@ -1,0 +1,34 @@
+"""A finished run gives its result only to the settings that made it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from byzflow.common.run_folder import check_same_settings
+from byzflow.config.config import OUTPUT_KEYS, Config, flatten_keys
+from byzflow.config.resume import find_saved_run
+
+SECTIONS = ("federation", "clusters", "nodes", "data", "model", "training", "aggregation", "attack")
+# These say where and how fast a run trains.
+LOCAL_KEYS = (
+    *("federation.name", "federation.rounds", "federation.deadline", "federation.grace", "federation.patience"),
+    *("federation.lockstep", "nodes.addresses", "nodes.backend", "nodes.workers", "nodes.max_restarts"),
+    *("data.root", "training.device", *OUTPUT_KEYS),
+)
+
+
+def describe_settings(config: Config) -> dict[str, str]:
+    """Return the keys that decide a run's model, as texts. A file counts by its name, since its folder may move."""
+    settings = {}
+    for key, value in flatten_keys(config.as_dict()):
+        is_local = ".".join(key.split(".")[:2]) in LOCAL_KEYS
+        if key.partition(".")[0] in SECTIONS and not is_local:
+            settings[key] = repr(Path(value).name if isinstance(value, str) else value)
+    return settings
+
+
+def check_finished_run(config: Config) -> None:
+    """Raise FederationError if a resumed run would train nothing, and return the model of other settings."""
+    saved = find_saved_run(config)
+    if saved is not None and saved.rounds >= config.federation.rounds:
+        check_same_settings(saved.file, saved.settings, describe_settings(config), "federation.rounds")
