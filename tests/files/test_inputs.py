@@ -119,7 +119,7 @@ def test_an_audit_has_all_its_rounds(name: str, tmp_path: Path) -> None:
     shutil.copyfile(INPUTS / "audits" / name, tmp_path / name)
     audits = audit_file.read_audits(tmp_path / name)
     assert [audit.server_round for audit in audits] == [1, 2, 3]
-    audit_file.append_audit(prepare_audit_file(tmp_path / name), audits[-1])
+    audit_file.append_lines(prepare_audit_file(tmp_path / name), [audit_file.encode_audit(audits[-1])])
     assert len(audit_file.read_audits(tmp_path / name)) == 4
 
 

@@ -262,7 +262,7 @@ def test_a_full_disk_does_not_end_the_training(
     run_strategy(robust, make_grid(), rounds=3)
     assert len(robust.audit) == 3
     assert caplog.text.count("No space left on device") == 1
-    assert list(tmp_path.iterdir()) == []
+    assert [path.suffix for path in tmp_path.iterdir()] == [".lock"]
 
 
 def test_a_folder_that_cannot_be_created_is_an_error_at_once(tmp_path: Path) -> None:

@@ -140,7 +140,7 @@ def write_checkpoint(file: Path) -> None:
 
 
 def write_audit(file: Path) -> None:
-    audit_file.append_audit(file, RoundAudit(1, "median", {1: 0.5}))
+    audit_file.append_lines(file, [audit_file.encode_audit(RoundAudit(1, "median", {1: 0.5}))])
 
 
 def write_ledger(file: Path) -> None:

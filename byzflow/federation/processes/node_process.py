@@ -34,6 +34,8 @@ from byzflow.peers.network.tcp import LINGER_S, Handler, NetworkMode, TcpNetwork
 from byzflow.peers.vector_aggregator import adapt_to_no_own_row
 from byzflow.transport.address import is_loopback
 from byzflow.transport.handshake import Refused
+from byzflow.verdicts.pace import describe_stragglers
+from byzflow.verdicts.protection import Basis
 from byzflow.verdicts.round_log import RoundLog
 from byzflow.verdicts.rounds import convert_report
 
@@ -86,6 +88,8 @@ class NodeProcess(LinkedNode):
         self.on_open = on_open
         self.common = deployment.run
         self.history = History()
+        self.max_unsaved = deployment.checkpoint.every
+        """The number of rounds by which this node's file of rounds may be ahead of its checkpoint."""
         graph = self.common.graph()
         order = [*graph.nodes]
         super().__init__(id, order, deployment.addresses, say, warn)
@@ -96,7 +100,7 @@ class NodeProcess(LinkedNode):
         folder = resolve_key_folder(keys or own.keys)
         self._events: list[NodeEvent] = []
         self._round_log = RoundLog()
-        self._has_hinted = False
+        self._has_hinted = self._has_named_delays = False
         has_server = self.common.centre is not None
         gossips = not has_server and deployment.pending is None
         self.network = TcpNetwork(
@@ -104,7 +108,7 @@ class NodeProcess(LinkedNode):
             graph,
             deployment.contract,
             self._list_message_checks(),
-            listen=self._choose_listen_url(folder, plain) if neighbours & {*after} else None,
+            listen=self._choose_listen_url() if neighbours & {*after} else None,
             dial={node: deployment.get_node_url(node) for node in before if node in neighbours},
             names=deployment.map_key_names_to_ids(),
             keys=folder,
@@ -152,14 +156,7 @@ class NodeProcess(LinkedNode):
         return self.common.centre in (None, self.id)
 
     def resolve_own_path(self, path: str | Path | None) -> Path | None:
-        """Return this node's file for a path of the configuration.
-
-        The server has the path itself. Each peer has a file of its own, such as "rounds-3.csv", and a worker has none.
-        """
-        if path is None or not self.writes_metrics:
-            return None
-        path = Path(path)
-        return path if self.id == self.common.centre else path.with_name(f"{path.stem}-{self.id}{path.suffix}")
+        return self.deployment.resolve_path(self.id, path)
 
     async def _fetch_trained_model(self) -> Mapping[str, Tensor]:
         raise NotImplementedError
@@ -170,24 +167,17 @@ class NodeProcess(LinkedNode):
             await self._writer.save(self.deployment.total, is_end=True)
             self.say(self._writer.summarize(None if self.common.centre else self.id))
 
-    def _choose_listen_url(self, keys: Path | None, plain: bool) -> str:
-        """Return the URL at which this node listens. Without keys, only nodes on this machine can connect."""
+    def _choose_listen_url(self) -> str:
+        """Return the URL at which this node listens. With a loopback host, only nodes on this machine can connect."""
         self.deployment.get_node_url(self.id)
         own = self.deployment.addresses[self.id]
         assert own.host is not None
         assert own.port is not None
-        host = own.bind_host
-        if keys is None and not plain and is_loopback(own.host):
-            if not is_loopback(host):
-                self.say(f"no keys: listening at {own.host} alone, not at {host}")
-            host = own.host
-        elif is_loopback(own.host) and not is_loopback(host):
-            section = "server" if self.id == self.common.centre else f"nodes.addresses.{self.id}"
-            self.warn(
-                f"{section}.host is {own.host}, but this node listens at {host}, where other machines can reach it: "
-                f'set {section}.bind_host = "{own.host}" for this machine alone'
-            )
-        return format_url(host, own.port)
+        if not is_loopback(own.host):
+            return format_url(own.bind_host, own.port)
+        if not is_loopback(own.bind_host):
+            self.say(f"listening at {own.host} alone, not at {own.bind_host}: other machines need another host")
+        return format_url(own.host, own.port)
 
     def _on_dial_error(self, url: str, error: ActorError, pause: float) -> None:
         if self._has_finished(self._find_node(url)):
@@ -233,12 +223,16 @@ class NodeProcess(LinkedNode):
         more |= self._measure_traffic()
         report = RoundReport.of(number, seconds, self.network.linked, events, metrics=metrics, **more)
         report = replace(report, absent=self._explain_missing(report.missing), refused=self._pop_new_refusals())
-        report = self._complete_report(report)
+        delays = self.network.mailbox(self.id).times.summarize() if self.writes_metrics else Basis()
+        report = self._complete_report(replace(report, basis=report.basis | delays))
         self.history.append(report)
         for sink in self.sinks:
             sink(report)
         for line in self._round_log.add_round(convert_report(vars(report))) if self.writes_metrics else ():
             self.warn(line)
+        if delays and not self._has_named_delays:
+            self._has_named_delays = True
+            self.warn(describe_stragglers(self._round_log.rounds)["delays"])
 
     def _complete_report(self, report: RoundReport) -> RoundReport:
         return report

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,11 +12,13 @@ from typing import Any
 from byzflow.aggregation.state import as_checkpoint_error, save_state
 from byzflow.errors import CheckpointError, FederationError
 from byzflow.federation.processes.deployment import Deployment
+from byzflow.federation.round_report import History, RoundReport, restore_history
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import call_node, has_method
 from byzflow.federation.runtime import checkpoint
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.runtime.saved_run import load_checkpoint
+from byzflow.federation.runtime.stored_history import StoredHistory
 from byzflow.peers.network.messages import NodeId
 
 
@@ -42,6 +44,7 @@ class PeerCheckpoint:
         aggregator: NodeAggregator,
         writer: ModelWriter | None,
         warn: Callable[[str], None],
+        history: History,
     ) -> None:
         self._deployment = deployment
         self._id = id
@@ -52,6 +55,8 @@ class PeerCheckpoint:
         if self.settings.folder is not None:
             self.settings = replace(self.settings, folder=resolve_peer_folder(self.settings.folder, id))
         self.settings.check()
+        self._history = history
+        self._stored_history = StoredHistory(self.settings.file or Path(checkpoint.FILE_NAME))
         self.rounds = 0
         """The number of rounds that were done at the newest checkpoint."""
         self._node_state: Mapping[str, Any] | None = None
@@ -83,7 +88,7 @@ class PeerCheckpoint:
         if self._writer is not None and has_method(node, "trained") and not is_last:
             await self._writer.save_or_warn(rounds_done)
         try:
-            await asyncio.to_thread(self._write, file, await self._collect_content(node, rounds_done))
+            await asyncio.to_thread(self._write, file, await self._collect_content(node, rounds_done), [*self._history])
         except CheckpointError as error:
             if not self._has_failed:
                 self._warn(f"{error}; the training goes on")
@@ -103,13 +108,13 @@ class PeerCheckpoint:
             "schema": deployment.contract.schema,
             "state": await call_node(node, "state") if has_method(node, "state") else None,
             "memory": self._aggregator.state,
-            "metadata": self.settings.metadata,
+            **self.settings._describe(),
             checkpoint.OUTDATED_MODEL: self._writer is not None and self._writer.is_outdated,
         }
 
-    def _write(self, file: Path, content: Mapping[str, Any]) -> None:
+    def _write(self, file: Path, content: dict[str, Any], reports: Sequence[RoundReport]) -> None:
         with self._file_lock:
-            save_state(file, content)
+            save_state(file, content | self._stored_history.store_reports(reports))
 
     def _load(self, file: Path) -> None:
         deployment = self._deployment
@@ -123,5 +128,6 @@ class PeerCheckpoint:
             self.rounds = int(saved["rounds"])
             self._node_state = saved["state"]
             self._aggregator.state = checkpoint.restore_memory(deployment.run, deployment.operator, saved["memory"])
+            restore_history(self._history, self._stored_history.load_reports(saved))
             if self._writer is not None:
                 self._writer.resume(bool(saved[checkpoint.OUTDATED_MODEL]))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from byzflow.actors.mailbox import Message
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.common.metric_names import format_recalls
+from byzflow.common.run_folder import lock_checkpoint
 from byzflow.errors import CheckpointError, CutShort, FederationError
 from byzflow.federation.processes.async_peer import AsyncPeer
 from byzflow.federation.processes.buffers import BUFFERS, Claims, SharedBuffers, warn_of_untrained_buffers
@@ -29,16 +30,17 @@ from byzflow.federation.processes.going_back import GoingBack
 from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S, NodeProcess, Outcome, select_finite_metrics
 from byzflow.federation.processes.peer_process import Peer
 from byzflow.federation.processes.server_model import ServerModel
-from byzflow.federation.processes.site_waits import WaitBudget
+from byzflow.federation.processes.site_waits import SiteWait
 from byzflow.federation.processes.worker_process import LAST_STEPS_TIMEOUT_S, Worker
 from byzflow.federation.result_text import format_kept_round, format_metrics, get_kept_results, get_site_results
-from byzflow.federation.round_report import RoundReport, record_kept_round
+from byzflow.federation.round_report import RoundReport, record_kept_round, restore_history
 from byzflow.federation.rounds.aggregation import SOLVER_STATE, has_solver_converged
 from byzflow.federation.rounds.node_context import NodeContext, Participant
 from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime import checkpoint
 from byzflow.federation.runtime.probe_rounds import ProbeRounds
 from byzflow.federation.runtime.saved_run import describe_checkpoint, load_checkpoint
+from byzflow.federation.runtime.stored_history import StoredHistory
 from byzflow.federation.setup import make_aggregator
 from byzflow.federation.site_metrics import SAMPLES, SiteInbox
 from byzflow.peers.network import protocol
@@ -47,6 +49,8 @@ from byzflow.peers.network.messages import SERVER, NodeId
 from byzflow.peers.network.protocol import Check
 from byzflow.peers.network.tcp import Handler
 
+IS_RUNNING = "has_running_round"
+"""The key of a checkpoint whose last report lacks its evaluation."""
 DIGEST_TIMEOUT_S = 1.0
 LATE_JOIN_TIMEOUT_S = 6.0
 DISCONNECT_TIMEOUT_S = 2.0
@@ -93,21 +97,24 @@ class Server(NodeProcess):
             self.aggregator.members = self.common.contributors - self._set_aside
         self._going_back = GoingBack(deployment)
         self._probes = ProbeRounds()
+        self._stored_history = StoredHistory(deployment.checkpoint.file or Path(checkpoint.FILE_NAME))
+        self._lacks_evaluation = False
         self.done = self.next = self._resume_from_checkpoint()
         """The next round, which begins with the current model."""
         if has_solver_converged(self.aggregator.state):
             self.deployment = replace(deployment, total=self.next)
         self.barrier = RoundBarrier()
-        self._round = self.next
+        self._round, self._round_began = self.next, time.perf_counter()
+        self.max_unsaved += self._going_back.count_abandoned()
         self._digests: dict[int, dict[NodeId, str]] = {}
         self._own_digests: dict[int, str] = {}
         self._sent_again: dict[NodeId, int] = {}
-        self._without_digest: set[NodeId] = set()
         self._with_digest: set[NodeId] = set()  # the workers that have sent a digest of their model
         self._over = False
         self._sites = SiteInbox(deployment.site_metrics)
-        slowest = len(self.common.contributors) - self.common.compute_quorum(self.common.contributors)
-        self._waits = WaitBudget(slowest, self.common.rounds.deadline or DEFAULT_DEADLINE_S)
+        times, deadline = self.network.mailbox(SERVER).times, self.common.rounds.deadline or DEFAULT_DEADLINE_S
+        self._metrics_wait = SiteWait(self.common, deadline, self._wait_until, times)
+        self._digest_wait = SiteWait(self.common, DIGEST_TIMEOUT_S, self._wait_until, times)
         self._names = {node: name for name, node in deployment.map_key_names_to_ids().items() if node != SERVER}
         self._check_run(self._names)
         self._buffers = SharedBuffers(self.model.model.module, deployment.contract)
@@ -131,12 +138,17 @@ class Server(NodeProcess):
 
         If it ends early, for any reason, it saves the run, and the workers wait for the next server.
         """
+        with lock_checkpoint(self.deployment.checkpoint.file):
+            return await self._run_locked()
+
+    async def _run_locked(self) -> Outcome:
         self.network.mailbox(SERVER).restart_at_round(self.next)
         await self.barrier.jump_to_round(SERVER, self.next)
         async with self.network:
             checkpoint.keep_earlier_checkpoint(self.deployment.checkpoint, self.warn)
             if self._going_back.prepare_files(self.say) and (file := self.deployment.checkpoint.file) is not None:
                 await self._save_checkpoint(file, 0, self.model.state(), self._memory)
+            await self._begin_results()
             self.on_open()
             self._own_digests[self.next] = self.model.digest()
             program: asyncio.Task[None] | None = None
@@ -176,9 +188,20 @@ class Server(NodeProcess):
             self.warn(f"no overall metrics: the server has no test data, and fewer than 2f + 1 = {needed} sites report")
         return Outcome(self.next, self.model.digest(), metrics)
 
+    async def _begin_results(self) -> None:
+        """Evaluate the last round of the checkpoint, which was saved before its step was sent."""
+        if self._writer is not None:
+            await self._writer.begin(self.history)
+        if self._lacks_evaluation and self.deployment.should_evaluate(self.next):
+            self.history[-1] = replace(self.history[-1], metrics=select_finite_metrics(await self._evaluate()))
+            if self._writer is not None and self.history[-1].metrics:
+                await self._writer.add_round(self.history[-1], True, self._memory.get(SOLVER_STATE))
+
     def _complete_report(self, report: RoundReport) -> RoundReport:
         report = self._probes.correct_report(report, self._memory.get(SOLVER_STATE, {}))
-        return self._going_back.complete_report(report)
+        report = self._going_back.complete_report(report)
+        self._going_back.record_report(report)
+        return report
 
     def _make_context(self) -> NodeContext:
         return NodeContext(
@@ -193,7 +216,8 @@ class Server(NodeProcess):
         )
 
     async def _run_round(self, number: int, program: asyncio.Task[None]) -> None:
-        began, self._round = time.perf_counter(), number
+        self._round = number
+        self._round_began = began = time.perf_counter()
         await self.barrier.allow_rounds(number + 1)
         waiting = asyncio.create_task(self.barrier.wait_until_finished(number, [SERVER]))
         await asyncio.wait([waiting, program], return_when=asyncio.FIRST_COMPLETED)
@@ -273,12 +297,12 @@ class Server(NodeProcess):
         """Return the metrics that the workers claim for the current model. They have until the deadline."""
         if not self._sites.names or not self.deployment.should_evaluate(self.next):
             return {}
-        deadline = self.common.rounds.deadline or DEFAULT_DEADLINE_S
 
         def list_sites() -> list[NodeId]:
             return [node for node in self.network.linked if node not in self._set_aside]
 
-        await self._wait_for_sites(lambda: self._sites.find_pending_sites(self.next, list_sites()), deadline)
+        is_last = self.next == self.deployment.total
+        await self._metrics_wait.wait(lambda: self._sites.find_pending_sites(self.next, list_sites()), is_last)
         return self._sites.take(self.next, list_sites())
 
     def _estimate_examples(self, sites: Mapping[NodeId, Mapping[str, float]]) -> None:
@@ -287,31 +311,17 @@ class Server(NodeProcess):
         if known is not None and len(set(known.values())) == 1 and sites:
             self.aggregator._examples = {node: metrics.get(SAMPLES, 1.0) for node, metrics in sites.items()}
 
-    async def _wait_for_sites(self, find_pending: Callable[[], set[NodeId]], seconds: float) -> bool:
-        """Wait until no site is pending, and return False if the seconds are over before that.
-
-        Sites that are late again and again are not waited for, except after the last round.
-        """
-        end = time.monotonic() + seconds
-        while pending := find_pending():
-            if (began := time.monotonic()) >= end:
-                return False
-            allowed = seconds if self.next == self.deployment.total else self._waits.compute_wait(pending, began)
-            if allowed <= 0:
-                break
-            await self._wait_until(lambda: find_pending() != pending, min(allowed, end - began))
-            self._waits.add_wait(pending, began, time.monotonic())
-        return True
-
     def _handle_metrics(self, message: Message) -> None:
         if message.sender in self._set_aside:
             return
+        self._metrics_wait.missed.add_late_answer(message.sender)
         if message.round is not None and abs(message.round - self.next) <= MAX_ROUNDS_AHEAD:
             self._sites.put(message.sender, message.round, message.value)
             self.changed.set()
 
     def _on_connect(self, node: NodeId) -> None:
-        self._without_digest.discard(node)
+        for wait in (self._metrics_wait, self._digest_wait):
+            wait.missed.forget([node])
         super()._on_connect(node)
         self._send_model(node)
         if self._over:
@@ -347,6 +357,7 @@ class Server(NodeProcess):
         return medians
 
     def _handle_digest(self, message: Message) -> None:
+        self.network.mailbox(SERVER).missed.add_late_answer(message.sender)  # a late worker sends no update
         round = message.round
         if round is None or abs(round - self.next) > MAX_ROUNDS_AHEAD:
             return
@@ -373,14 +384,10 @@ class Server(NodeProcess):
         return may_send
 
     async def _wait_for_digests(self, digests: Mapping[NodeId, str]) -> None:
-        """Wait for the digests of the workers whose updates arrived, except those that did not send one before."""
+        """Wait for the digests of the workers whose updates arrived."""
         heard = {node for event in self._events if event.heard is not None for node in event.heard.values}
-
-        def find_missing() -> set[NodeId]:
-            return (heard & self.network.lines.keys()) - digests.keys() - self._without_digest
-
-        if not await self._wait_for_sites(find_missing, DIGEST_TIMEOUT_S):
-            self._without_digest |= find_missing()
+        is_last = self.next == self.deployment.total
+        await self._digest_wait.wait(lambda: (heard & self.network.lines.keys()) - digests.keys(), is_last)
 
     def set_lr(self, lr: float) -> None:
         """Set the step size of the nodes in this round."""
@@ -416,9 +423,16 @@ class Server(NodeProcess):
             "schema": self.deployment.contract.schema,
             "server": state,
             "memory": aggregator_state,
-            "metadata": self.deployment.checkpoint.metadata,
+            **self.deployment.checkpoint._describe(),
             checkpoint.OUTDATED_MODEL: self._writer is not None and self._writer.is_outdated,
         }
+        running = None
+        if rounds_done > (self.history[-1].round + 1 if self.history else self.done):
+            seconds = time.perf_counter() - self._round_began
+            running = RoundReport.of(rounds_done - 1, seconds, self.network.linked, self._events, names=self._names)
+            running = self._going_back.complete_report(running)
+        content[IS_RUNNING] = running is not None
+        content |= await asyncio.to_thread(self._stored_history.store_reports, self.history, running)
         await asyncio.to_thread(self._going_back.save_checkpoint, file, content, self.aggregator.last_weights)
         self._saved = rounds_done
 
@@ -440,6 +454,8 @@ class Server(NodeProcess):
             self.model.load_state(saved["server"])
             self.aggregator.state = checkpoint.restore_memory(self.common, self.deployment.operator, saved["memory"])
             rounds_done = int(saved["rounds"])
+            restore_history(self.history, self._stored_history.load_reports(saved))
+            self._lacks_evaluation = bool(saved.get(IS_RUNNING))
             self._going_back.resume(saved, self._writer)
         self.say(f"resumed from {file}: {rounds_done} rounds are done")
         return rounds_done
