@@ -64,6 +64,13 @@ def test_a_lone_test_file_is_the_test_set(tmp_path, test, folder):
     assert read_sites(tmp_path) == [["east", "west"], [""]]
 
 
+def test_one_site_may_end_its_rows_with_separators(tmp_path):
+    write_tables(tmp_path, ["east.csv", "west.csv"])
+    clean = load_file(str(tmp_path), label="outcome")
+    (tmp_path / "east.csv").write_text((tmp_path / "east.csv").read_text().replace("\n", ",,\n"))
+    assert load_file(str(tmp_path), label="outcome", seed=0, column="file").train_x.equal(clean.train_x)
+
+
 def test_no_further_file_is_trained_on(tmp_path):
     used = ["east.csv", "east_test.csv", "west_train.csv", "west_test.csv"]
     write_tables(tmp_path, [*used, "west.csv", "west_val.csv", "old/east.csv", "south.xlsx"])

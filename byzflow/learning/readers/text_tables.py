@@ -54,6 +54,10 @@ class _TextReader:
         expected_names |= {options.person, *(options.inputs or ())} - {EACH_ROW}
         folded_names = {name.casefold() for name in expected_names}
         self.files = [TextTable(path, options.header, folded_names, options.encoding or "UTF-8") for path in paths]
+        if len({len(file.names) for file in self.files}) > 1:  # some files may end their rows with a separator
+            for file in self.files:
+                while file.names and not file.names[-1]:
+                    file.names.pop()
         names = [rename_duplicates(file.names) for file in self.files]
         self.names = [align_names(file_names, names[0]) for file_names in names]
         self.is_prediction = options.trained_decimal is not None
