@@ -116,6 +116,26 @@ def test_no_marker_enters_the_claim_of_an_unusual_site(
     assert find_private_markers(str(refusal.value)) == []
 
 
+@pytest.mark.parametrize(("people", "columns"), [(4, slice(1, 6)), (30, slice(1, 2))], ids=["tiny sites", "only names"])
+def test_no_marker_enters_the_model_of_simulated_sites(tmp_path: Path, people: int, columns: slice) -> None:
+    for site in "abcd":
+        write_visits(tmp_path / f"{site}.csv", HEADERS["Japanese"], 6, people, columns)
+    assert find_private_markers(describe_simulated_data(tmp_path, *SITES_BY_FILE).to_json()) == []
+
+
+def test_residents_with_many_rows_stop_a_site_and_a_simulation_warns(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    for site in "ab":
+        file = write_site_csv(tmp_path / f"{site}.csv", 180, resident=lambda row: f"Zqzq{encode_as_letters(row // 30)}")
+    with pytest.raises(ByzflowError, match="column ward, resident may belong to single people"):
+        make_site_claim(file)
+    for key in ("data.person=resident", 'data.inputs=["age", "ward"]'):
+        assert set(get_categories(make_site_claim(file, key))) == {"ward"}
+    describe_simulated_data(tmp_path, *SITES_BY_FILE)
+    assert "the model will store the categories of column resident" in caplog.text
+
+
 @pytest.mark.medium
 @pytest.mark.parametrize(("language", "columns"), [("English", slice(6)), ("Russian", slice(1, 6))], ids=str)
 def test_no_marker_leaves_by_node_or_run(
@@ -428,7 +448,7 @@ def test_run_uses_what_sites_withhold_for_few_rows_alone(tmp_path: Path, caplog:
         columns = {"month": lambda row: MONTHS[row % 12], "dose": lambda row: row + 0.5 if row < 4 else ""}
         write_site_csv(tmp_path / f"{site}.csv", 120, **columns)
     assert describe_simulated_data(tmp_path, *SITES_BY_FILE).shape == (16,)
-    assert re.search(r"column dose .*would withhold", caplog.text)
+    assert re.search(r"column month, dose .*would withhold", caplog.text)
     assert "is withheld" not in caplog.text
     assert describe_simulated_data(tmp_path, *SITES_BY_FILE, "data.screening=sites", ROW_IS_PERSON).shape == (15,)
 

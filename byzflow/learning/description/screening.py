@@ -134,7 +134,7 @@ class Screen:
             is_shared[:] = False  # the whole site has too few people
         doubts = self._find_tied_words(name, column, rows)
         self.tied_words[name] = set(compress(column.words, doubts))
-        if not self.is_person_known and not self.is_listed(name):
+        if not self.is_person_known and not self.is_listed(name) and not self._is_spread_over_people(column, rows):
             doubts |= self._find_doubts_by_rows(name, column, rows)
         is_certain = is_shared & ~doubts
         if (is_certain != is_shared).any():
@@ -260,8 +260,11 @@ class Screen:
 
     def _behaves_like_id(self, candidate: Candidate) -> bool:
         key = candidate.key
-        if not key.is_filled or not key.has_many_even_values:
+        if not key.is_filled:
             return False
+        if not key.has_many_even_values:
+            is_tiny_site = self._is_site and key.sizes.max() <= 2 * MAX_PERSON_ROWS
+            return bool(is_tiny_site and isinstance(key.column, Words) and len(candidate.twins) >= 2)
         has_fine_follower = bool(candidate.twins) or any(other.count >= MIN_PEOPLE for other in candidate.followers)
         if not has_fine_follower and len(candidate.followers) < 2:  # one is usual: a job title tells the department
             return False
@@ -311,6 +314,16 @@ class Screen:
                 doubts |= self._find_words_of_few_people(key, people)
         return doubts
 
+    def _is_spread_over_people(self, column: Words, rows: NDArray[np.int64]) -> bool:
+        """Return whether a guessed id shows that the words of a column are categories."""
+        if any(map(is_person_name, self._keys)):  # that name would refute the guess
+            return False
+        for key in self._guessed_ids:
+            has_many_people = _holds_codes(key) and key.count >= max(MIN_PEOPLE, 2 * len(rows))
+            if has_many_people and _holds_most_rows(key.count_by_word(column) >= self._min_people, rows):
+                return True
+        return False
+
     def _find_words_of_few_people(self, key: Key, people: NDArray[np.int64]) -> NDArray[np.bool_]:
         """Return for each word whether too few people have it, if this guessed id is the person."""
         is_likely_person = self._is_site and key.has_few_rows
@@ -321,13 +334,18 @@ class Screen:
 
     def _find_doubts_by_rows(self, name: str, column: Words, rows: NDArray[np.int64]) -> NDArray[np.bool_]:
         """Return for each word whether it has too few rows for a column that looks like ids or names."""
+        may_be_few_people = rows < self._min_people * MAX_PERSON_ROWS
         is_small = rows <= MAX_PERSON_ROWS
         looks_personal = bool(explain_if_personal(name, column))
         if looks_personal and 2 * is_small.sum() >= len(rows):
-            return rows < self._min_people * MAX_PERSON_ROWS
+            return may_be_few_people
+        if self._min_rows == 1:
+            return np.zeros(len(rows), bool)
         is_long_list = looks_personal and len(rows) >= MAX_PERSON_ROWS
-        is_doubted = is_small.sum() >= MIN_PEOPLE or is_long_list or lists_people(name, column)
-        if is_doubted and self._min_rows > 1 and (rows >= self._min_rows).any():
+        is_doubted = is_small.sum() >= MIN_PEOPLE or is_long_list
+        if is_doubted and self._is_site:
+            return may_be_few_people | is_long_list
+        if (is_doubted or lists_people(name, column)) and (rows >= self._min_rows).any():
             self.doubted.append(name)
         return np.zeros(len(rows), bool)
 
