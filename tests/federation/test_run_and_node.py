@@ -55,6 +55,7 @@ SHARED_CASES: list[Keys] = [
     TABLE | {"data.inputs": ["a", "b"], "data.person": "c"},
     TABLE | {"data.inputs": ["a", "b"], "data.person": "c", "data.split": "person"},
     TABLE | {"data.partition": "column:s", "data.screening": "sites", "data.name": "sites.csv"},
+    TABLE | {"data.name": "folder", "data.test_files": True, "data.encoding": "cp1252"},
     TABLE | {"data.description": "description.json"},
     TABLE | {"data.reader": "legacy"},
     {"model.name": "mlp", "training.lr": 0.03, "training.momentum": 0.2, "training.weight_decay": 0.1},
@@ -151,6 +152,9 @@ def run_vs_node_checker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog:
         Path("table.csv").write_text("a,b,c,y\n" + "".join(rows))
         rows = (f"{k % 7 / 2},{k * k % 11},{k // 2 % config.nodes.count},{k % 2}\n" for k in range(120))
         Path("sites.csv").write_text("a,b,s,y\n" + "".join(rows))
+        Path("folder").mkdir()
+        for name in ("table.csv", "other_test.csv"):
+            Path("folder", name).write_bytes(Path("table.csv").read_bytes())
         caplog.clear()
         if config.data.description is not None:
             description = describe_data(make_config(TABLE), ["table.csv"])
