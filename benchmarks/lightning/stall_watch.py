@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from byzflow_lightning.ddp.stalls import judge, member, store
 from byzflow_lightning.ddp.stalls.processes import LocalRanks
+from byzflow_lightning.ddp.stalls.reports import Reporter
 from byzflow_lightning.ddp.stalls.slow_ranks import POSTED_WINDOWS, Window
 from byzflow_lightning.reducer.faults.fault_log import FaultLog
 
@@ -53,7 +54,7 @@ def measure_share(n: int, seconds: float, is_stalled: bool, folder: Path) -> flo
         return make_post(0 if is_stalled else int((time.monotonic() - start) / first.beat_s), is_detailed)
 
     last_step = SimpleNamespace(first_step=0, paths=[])
-    first = member.Member(0, n, store.StoreClient(server, "watch", 0, n), make_own_post, last_step)
+    first = member.Member(0, n, store.StoreClient(server, "watch", 0, n), make_own_post, last_step, LocalRanks([]))
     context = multiprocessing.get_context("spawn")
     is_ready = context.Event()
     others = context.Process(
@@ -62,12 +63,12 @@ def measure_share(n: int, seconds: float, is_stalled: bool, folder: Path) -> flo
     others.start()
     is_ready.wait(600)
     judge.REPORT_AFTER_S = seconds / 3
-    watch = judge.Judge(first, last_step, FaultLog(), folder / "faults.jsonl", LocalRanks([]))
+    watch = judge.Judge(first, last_step, Reporter(first, FaultLog(), folder / "faults.jsonl"))
     start, cpu_start = time.monotonic(), time.process_time()
     thread = store.start_thread(watch.run)
     time.sleep(seconds)
     share = (time.process_time() - cpu_start) / (time.monotonic() - start)
-    watch.state = "error"
+    watch.note_departure("finished")
     thread.join()
     first.client.close(1)
     others.kill()

@@ -70,7 +70,6 @@ SIGTERM_BROADCAST = "_broadcast_sigterm_tensor"  # older versions have none
 REQUEUE_HANDLER = "_slurm_sigusr_handler_fn"
 FIT_METHOD = "_fit_impl"
 STAGE_METHOD = "_run_stage"
-AFTER_CLOSURE_METHOD = "_after_closure"
 KILL_METHOD = "_terminate_all"
 STEPPED_BATCHES_KEY = "_batches_that_stepped"
 UNSAVED_CHECKPOINT_FIELDS = ("_last_checkpoint_saved", "_last_global_step_saved", "_defer_save_until_validation")

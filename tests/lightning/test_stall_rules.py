@@ -21,6 +21,7 @@ from byzflow_lightning import RankWatch, RobustDDP, RobustDDPStrategy
 from byzflow_lightning.ddp.stalls import judge, member
 from byzflow_lightning.ddp.stalls.last_step import skip_exception_checkpoints
 from byzflow_lightning.ddp.stalls.processes import LocalRanks, identify_process
+from byzflow_lightning.ddp.stalls.reports import Reporter
 from byzflow_lightning.ddp.stalls.slow_ranks import WINDOW_BATCHES, SlowRanks, Window, summarize_batches
 from byzflow_lightning.ddp.stalls.stacks import find_missing_ranks, format_stacks, get_running_frame
 from byzflow_lightning.ddp.stalls.store import Post, StoreClient, start_thread
@@ -32,6 +33,9 @@ from tests.lightning.rank_training import QUIET_OPTIONS
 WAITING, BUSY = Post(is_waiting=True), Post()
 ELSEWHERE = Post(is_waiting=True, line="train.py:3 in save")
 FAILED, RAISED, STOPPED = Post("failed"), Post("error", error="KeyError"), Post("stopped")
+# GPUs with work left: one has not reached the exchange in which the other waits. The host of an idle one may wait too.
+BEHIND, BLOCKED = Post(reached=(5, 2), issued=(6, 1)), Post(reached=(5, 4), issued=(6, 1))
+IDLE = Post(is_waiting=True, issued=(5, 4))
 
 
 @pytest.mark.parametrize(
@@ -53,6 +57,12 @@ FAILED, RAISED, STOPPED = Post("failed"), Post("error", error="KeyError"), Post(
         ([STOPPED, STOPPED, ELSEWHERE], [], True, []),
         ([BUSY, STOPPED, STOPPED], [], True, []),
         ([FAILED, FAILED, Post("stopped", step=1)], [], True, []),
+        ([BLOCKED, BEHIND, BLOCKED], [], True, [1]),
+        ([BLOCKED, BEHIND, BLOCKED], [], False, []),
+        ([BLOCKED, BLOCKED, BLOCKED], [], True, []),
+        ([BEHIND, BEHIND, BLOCKED], [], True, []),
+        ([BEHIND, BLOCKED, Post(issued=(5, 3))], [], True, [2]),  # a hung host comes first
+        ([IDLE, IDLE, BLOCKED], [], True, [2]),
     ],
 )
 def test_only_ranks_for_which_others_wait_are_missing(posts, silent, has_stalled, missing):
@@ -178,13 +188,13 @@ def test_a_broken_store_neither_blames_a_rank_nor_holds_the_end_of_a_training(ki
     fault_log, last_step = FaultLog(), SimpleNamespace(paths=[], list_unfit_ranks=set)
     simulate_ranks(fault_log, 3, torch.device("cpu"))
     with mock.patch.object(member, "MIN_BEAT_S", 0.02):
-        rank = member.Member(1, 3, StoreClient(store, "job", 1, 3), make_post, last_step)
-    watch = judge.Judge(rank, last_step, fault_log, tmp_path / "faults.jsonl", LocalRanks([]))
+        rank = member.Member(1, 3, StoreClient(store, "job", 1, 3), make_post, last_step, LocalRanks([]))
+    watch = judge.Judge(rank, last_step, Reporter(rank, fault_log, tmp_path / "faults.jsonl"))
     thread = start_thread(watch.run)
     for _ in range(4 * member.ANSWER_BEATS):
         has_beaten.acquire()
     assert rank.is_isolated
-    watch.state = "stopped"
+    watch.note_departure("stopped")
     thread.join()
     rank.client.close(0)
     is_released.set()

@@ -6,10 +6,12 @@ Lightning's own handler saves at once. Then it may write half a step, and its me
 from __future__ import annotations
 
 import time
+from contextlib import nullcontext
 from typing import Any
 
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
+from byzflow_lightning.ddp.stalls.resume import Stage, name_point_in_checkpoints
 from byzflow_lightning.ddp.termination import MAX_EVALUATION_WAIT_S
 from byzflow_lightning.reducer.agreement import Numbers
 from byzflow_lightning.reducer.fsdp import is_sharded
@@ -57,8 +59,9 @@ class Requeue:
 
     def _end_batch(self, end_batch: Method, *args: Any, **kwargs: Any) -> None:
         end_batch(*args, **kwargs)
-        if self._is_due:
-            self._run_handler()
+        is_automatic = self._trainer.lightning_module.automatic_optimization
+        if self._is_due and not (is_automatic and internals.is_accumulating(self._trainer)):  # no file has gradients
+            self._run_handler("validated")
 
     def run_if_overdue(self) -> None:
         """Let rank 0 requeue in a long evaluation. The ranks cannot meet there, so it saves no sharded state."""
@@ -68,12 +71,13 @@ class Requeue:
             is_due = self._is_due  # all ranks must keep the same value
             self.saves_alone = True
             try:
-                self._run_handler()
+                self._run_handler("stepped")
             finally:
                 self.saves_alone = False
                 self._is_due = is_due
 
-    def _run_handler(self) -> None:
-        self._handler(self._signal, None)
+    def _run_handler(self, stage: Stage) -> None:
+        with nullcontext() if self._trainer.sanity_checking else name_point_in_checkpoints(self._trainer, stage):
+            self._handler(self._signal, None)
         self._signal_time = None  # also that of a signal which has come meanwhile
         self._is_due = False

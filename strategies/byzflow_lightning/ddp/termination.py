@@ -29,7 +29,7 @@ class Termination:
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._connector = trainer, internals.get_signal_connector(trainer)
         self._signal_time: float | None = None
-        self.has_incomplete_evaluation = False  # because the signal has ended the workers of this rank's loader
+        self.has_incomplete_evaluation = False  # because it was overdue, or the signal has ended the loader's workers
         self._is_spawned = internals.is_spawned_rank(trainer)
         if trainer.state.fn != "predict":  # there, ranks agree on nothing
             wrap_method(self._connector, internals.SIGTERM_HANDLER, self._note_signal)
@@ -108,6 +108,8 @@ class Termination:
             raise exception
 
     def stop_if_overdue(self) -> None:
-        """Let this rank leave a long evaluation without the others."""
-        if self._signal_time is not None and time.monotonic() - self._signal_time > MAX_EVALUATION_WAIT_S:
-            self._connector.received_sigterm = True
+        """End this rank's part of a long evaluation. The ranks then meet at its end, where some may already wait."""
+        is_overdue = self._signal_time is not None and time.monotonic() - self._signal_time > MAX_EVALUATION_WAIT_S
+        if is_overdue or self._connector.received_sigterm:  # Lightning would raise only on ranks with a further batch
+            self.has_incomplete_evaluation = True
+            raise StopIteration  # as a step may that fetches its own batches

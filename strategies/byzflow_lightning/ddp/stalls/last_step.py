@@ -1,9 +1,11 @@
-"""Saves the last whole step from any one rank, without communication, while its training thread waits."""
+"""Remembers the state after the last whole step. Any one rank can save it, wherever its training thread is."""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from copy import deepcopy
 from functools import partial
 from importlib import import_module
 from logging import getLogger
@@ -13,14 +15,19 @@ import torch.distributed as dist
 from fsspec.core import url_to_fs
 from torch.nn.parallel import DistributedDataParallel
 
+from byzflow.common.numerics import view_as_bytes
 from byzflow.errors import format_error
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.hooks import restore_attribute, set_attribute
+from byzflow_lightning.ddp.hooks import Method, do_nothing, replace_method, restore_attribute, set_attribute
+from byzflow_lightning.ddp.metric_outliers import find_monitored_names, strip_step_or_epoch
+from byzflow_lightning.ddp.stalls import resume
+from byzflow_lightning.ddp.stalls.save_hooks import SaveHooks
+from byzflow_lightning.ddp.stalls.state_copy import Shared, StateCopy
 from byzflow_lightning.reducer.rendezvous import leave_other_ranks
-from byzflow_lightning.reducer.replicas.checksum import compute_checksum
 
 log = getLogger("byzflow_lightning")
 NOT_SAVED = "the last step is not saved, and the earlier checkpoint stays: %s"
+HYPERPARAMETER_KEYS = ("hyper_parameters", "datamodule_hyper_parameters")
 
 
 def list_exception_checkpoints(trainer: Any) -> list[Any]:
@@ -30,13 +37,18 @@ def list_exception_checkpoints(trainer: Any) -> list[Any]:
 
 def skip_exception_checkpoints(trainer: Any) -> None:
     """Keep `OnExceptionCheckpoint` from overwriting its file for the present error."""
+    _wrap_exception_checkpoints(trainer, do_nothing)
+
+
+def _wrap_exception_checkpoints(trainer: Any, wrapper: Method) -> None:
     for callback in list_exception_checkpoints(trainer):
-        if getattr(callback.on_exception, "func", None) is not _restore_hook:  # two callbacks may ask for this
-            set_attribute(callback, "on_exception", partial(_restore_hook, callback))
+        if getattr(callback.on_exception, "func", None) is not _run_wrapper_once:  # two callbacks may ask for this
+            set_attribute(callback, "on_exception", partial(_run_wrapper_once, callback, wrapper))
 
 
-def _restore_hook(callback: Any, *_: Any) -> None:
+def _run_wrapper_once(callback: Any, wrapper: Method, *args: Any, **kwargs: Any) -> None:
     restore_attribute(callback, "on_exception")
+    wrapper(partial(callback.on_exception, *args, **kwargs))
 
 
 def keep_checkpoint_of_ranks(trainer: Any) -> None:
@@ -46,80 +58,204 @@ def keep_checkpoint_of_ranks(trainer: Any) -> None:
 
 
 class LastStep:
-    """`list_unfit_ranks` returns the ranks that are excluded or have diverged, which all ranks know alike."""
+    """`list_unfit_ranks` returns the ranks that are excluded or have diverged, which all ranks know alike.
+
+    Without `OnExceptionCheckpoint`, it has no `paths`, and remembers nothing.
+    """
+
+    _hooks: SaveHooks  # from `remember_points` on
 
     def __init__(self, trainer: Any, list_unfit_ranks: Callable[[], Collection[int]]) -> None:
         self._trainer = trainer
         self.list_unfit_ranks = list_unfit_ranks
         self.paths = [callback.ckpt_path for callback in list_exception_checkpoints(trainer)]
-        self.first_step: int | None = None  # from the first batch on
-        self._updating_batch: int | None = None
+        self.first_step: int | None = None  # once the Trainer's loops run
+        has_sharded_optimizer = any(hasattr(optimizer, "consolidate_state_dict") for optimizer in trainer.optimizers)
+        self._is_sharded = has_sharded_optimizer or not isinstance(trainer.strategy.model, DistributedDataParallel)
+        self._copy = StateCopy(trainer.strategy.root_device)
+        self._point_count = 0
+        self._remembered_step: int | None = None
+        self._obstacle = "this run has made no step"  # why the last point is not remembered
+        self._loader_states: list[Any] = []  # without a batch that Lightning has read ahead
+        self._written_files: list[str] = []  # by the Trainer, in this run
 
-    def note_update(self) -> None:
-        """Note that an optimizer may change the weights, until Lightning counts this batch as processed."""
-        self._updating_batch = self._count_batches()
+    # The points
 
-    def _count_batches(self) -> int:
-        return int(self._trainer.fit_loop.epoch_loop.batch_progress.total.processed)
+    @contextmanager
+    def remember_points(self, loader_states: list[Any]) -> Iterator[None]:
+        """Remember the state after each step, validation and epoch within the block. A resumed run has states."""
+        trainer, loop = self._trainer, self._trainer.fit_loop
+        self.first_step = trainer.global_step
+        self._loader_states = deepcopy(loader_states)
+        wrappers: list[tuple[Any, str, Method]] = [
+            (loop.epoch_loop, "advance", self._run_batch),
+            (loop.epoch_loop, "on_advance_end", self._run_validation),
+            (loop, "on_advance_end", self._end_epoch),
+            (loop, "on_run_end", self._end_training),
+            (trainer, "save_checkpoint", self._note_file),
+        ]
+        with ExitStack() as stack:
+            if self.paths and not self._is_sharded:
+                self._hooks = SaveHooks(trainer)
+                for owner, name, wrapper in wrappers:
+                    stack.enter_context(replace_method(owner, name, partial(wrapper, getattr(owner, name))))
+            yield
+
+    def _run_batch(self, advance: Method, *args: Any) -> None:
+        self._loader_states = []
+        if internals.get_prefetched_batches(self._trainer):
+            self._loader_states = deepcopy(internals.get_loader_states(self._trainer))
+        progress = self._trainer.fit_loop.epoch_loop.batch_progress.total
+        batches = progress.completed
+        advance(*args)
+        if progress.completed > batches:  # after its own kind of resume, Lightning may train on no batch
+            self._remember_within_epoch("stepped")
+
+    def _run_validation(self, end_batch: Method, *args: Any) -> None:
+        progress = self._trainer.fit_loop.epoch_loop.val_loop.batch_progress.total
+        batches = progress.completed
+        end_batch(*args)
+        if progress.completed != batches:
+            self._remember_within_epoch("validated")
+
+    def _end_epoch(self, end_epoch: Method) -> None:
+        progress = self._trainer.fit_loop.epoch_progress.total
+        epochs = progress.completed
+        self._loader_states = []
+        try:
+            end_epoch()
+        finally:  # Lightning answers SIGTERM in its last line
+            if progress.completed > epochs:
+                self._remember("epoch ended")
+
+    def _end_training(self, end_training: Method) -> None:
+        """Let no rank finish before the others. `OnExceptionCheckpoint` would remove the file that a restart needs."""
+        end_training()
+        self._trainer.strategy.barrier()
+
+    def _note_file(self, save: Method, filepath: Any, *args: Any, **kwargs: Any) -> Any:
+        self._written_files.append(str(filepath))
+        return save(filepath, *args, **kwargs)
+
+    def _remember_within_epoch(self, stage: resume.Stage) -> None:
+        trainer = self._trainer
+        if trainer.lightning_module.automatic_optimization and internals.is_accumulating(trainer):
+            return
+        epoch_metrics = map(strip_step_or_epoch, internals.list_epoch_metrics(trainer))
+        if monitored := find_monitored_names(trainer).intersection(epoch_metrics):  # a lost rank takes its part along
+            self._obstacle = f"the monitored {min(monitored)!r} needs whole epochs, and this run has ended none"
+        else:
+            self._remember(stage)
+
+    def _remember(self, stage: resume.Stage) -> None:
+        trainer = self._trainer
+        self._point_count += 1
+        try:
+            self._copy.renew(self._collect_state(stage), has_trained=trainer.global_step != self.first_step)
+        except Exception as error:  # from a `state_dict` of the user's, which may work only later
+            self._obstacle = format_error(error)
+        else:
+            self._remembered_step = trainer.global_step
+
+    def _collect_state(self, stage: resume.Stage) -> dict[str, Any]:
+        trainer = self._trainer
+        checkpoint = self._hooks.dump_without_hooks()
+        checkpoint[resume.KEY] = resume.describe_point(trainer, stage)
+        if self._loader_states:
+            checkpoint["loops"]["fit_loop"]["state_dict"]["combined_loader"] = self._loader_states
+        if hasattr(trainer.strategy, "completes_gradients"):
+            with leave_other_ranks():
+                checkpoint["byzflow"] = trainer.strategy.reducer.state_dict()
+        return {
+            "number": self._point_count,
+            "settings": Shared({key: checkpoint.pop(key) for key in HYPERPARAMETER_KEYS if key in checkpoint}),
+            "checkpoint": checkpoint,
+            "attributes": self._hooks.list_attributes(),
+            "file_count": len(self._written_files),
+        }
+
+    # Saving
 
     def find_obstacle(self) -> str:
         """Return why this rank cannot save, or ""."""
-        trainer = self._trainer
-        has_sharded_optimizer = any(hasattr(optimizer, "consolidate_state_dict") for optimizer in trainer.optimizers)
-        if has_sharded_optimizer or not isinstance(trainer.strategy.model, DistributedDataParallel):
+        if self._is_sharded:
             return "each rank holds only a shard of the state"
-        if self.first_step in (None, trainer.global_step):
-            return "this run has made no step"
-        if self._updating_batch == self._count_batches():
-            return "the ranks are within the step of an optimizer"
-        if trainer.global_rank in self.list_unfit_ranks():
+        if self._remembered_step is None:
+            return self._obstacle
+        if self._trainer.global_rank in self.list_unfit_ranks():
             return "no rank is left that is neither excluded nor diverged"
         return ""
 
-    def compute_digest(self) -> str:
-        """Return a digest of the weights, or "" if this rank cannot save."""
-        if self.find_obstacle():
-            return ""
-        weights = [parameter.detach() for parameter in self._trainer.lightning_module.parameters()]
-        checksum = compute_checksum(weights, self._trainer.strategy.root_device)
-        return hashlib.sha256(checksum.cpu().numpy().tobytes()).hexdigest()
+    def compute_digest(self) -> tuple[int, str] | None:
+        """Return the number of the remembered point and a digest of its weights, unless this rank cannot save."""
+        names = {name for name, _ in self._trainer.lightning_module.named_parameters()}
+
+        def select_weights(state: Any) -> Any:
+            weights = [value for name, value in state["checkpoint"]["state_dict"].items() if name in names]
+            return state["number"], weights
+
+        if self.find_obstacle() or (point := self._copy.read(select_weights)) is None:
+            return None
+        digest = hashlib.sha256()  # on the host: a GPU that waits may be unable to load a kernel
+        for weights in point[1]:
+            digest.update(view_as_bytes(weights).numpy().data)
+        return point[0], digest.hexdigest()
 
     def save(self) -> None:
+        """Write the files from this rank alone."""
         try:
+            checkpoint = self._build_checkpoint(self._copy)
             for path in self.paths:
-                self._write_file(path)
+                self._write_file(checkpoint, path)
         except Exception as error:  # the user's hooks run here too
             log.warning(NOT_SAVED, format_error(error))
 
-    def _write_file(self, path: str) -> None:
-        trainer, strategy = self._trainer, self._trainer.strategy
-        step = trainer.global_step
-        checkpoint = internals.dump_checkpoint(trainer)
-        _rewind_batches(checkpoint["loops"]["fit_loop"], trainer.accumulate_grad_batches)
-        if hasattr(strategy, "completes_gradients"):
-            with leave_other_ranks():
-                checkpoint["byzflow"] = strategy.reducer.state_dict()
-        suffix = f".rank{trainer.global_rank}.part"
-        strategy.checkpoint_io.save_checkpoint(checkpoint, path + suffix)
-        strategy.checkpoint_io.teardown()  # an asynchronous one ends its writing
+    def _build_checkpoint(self, copy: StateCopy) -> dict[str, Any]:
+        state = copy.read()
+        if state is None:
+            raise TimeoutError("this rank's copy of the state is incomplete")
+        checkpoint: dict[str, Any] = state["checkpoint"] | state["settings"].value
+        checkpoint[resume.KEY]["later_files"] = self._written_files[state["file_count"] :]
+        with copy.use_own_stream():
+            self._hooks.run(checkpoint, state["attributes"])
+        return checkpoint
+
+    def _write_file(self, checkpoint: dict[str, Any], path: str) -> None:
+        rank, checkpoint_io = self._trainer.global_rank, self._trainer.strategy.checkpoint_io
+        suffix = f".rank{rank}.part"
+        with self._copy.use_own_stream():  # a hook may have added tensors of the device
+            checkpoint_io.save_checkpoint(checkpoint, path + suffix)
+            checkpoint_io.teardown()  # an asynchronous one ends its writing
         filesystem, target = url_to_fs(path)
-        if step != trainer.global_step or self.find_obstacle():
-            filesystem.rm(target + suffix)
-            log.warning(NOT_SAVED, "the training went on meanwhile")
-        else:
-            filesystem.mv(target + suffix, target)
-            log.warning("rank %d has saved the first %d steps in %s", trainer.global_rank, step, path)
+        filesystem.mv(target + suffix, target)
+        log.warning("rank %d has saved the first %d steps in %s", rank, checkpoint["global_step"], path)
 
+    def forget(self) -> None:
+        self._copy = StateCopy(self._trainer.strategy.root_device)
 
-def _rewind_batches(loop: dict[str, Any], accumulation: int) -> None:
-    """Forget the batches since the last step. Lightning would count them as trained, and so lose a step."""
-    progress = loop["epoch_loop.batch_progress"]
-    current = progress["current"]
-    is_within_batch = current["ready"] > current["processed"]
-    if progress["is_last_batch"] and not is_within_batch:  # the last batch always steps
-        return
-    accumulated = current["processed"] % accumulation
-    if is_within_batch or accumulated:
-        progress["is_last_batch"] = False
-        for counts in (current, progress["total"]):
-            counts.update(dict.fromkeys(counts, counts["processed"] - accumulated))
+    def prepare_joint_save(self, is_error: bool) -> None:
+        """Let `OnExceptionCheckpoint` write the remembered state, now that all ranks leave the Trainer's loops.
+
+        After a signal, no step is given up for that. If the run has made none, an earlier file stays.
+        """
+        step = self._trainer.global_step
+        if self._is_sharded:
+            return
+        if self._remembered_step == step or (is_error and self._remembered_step is not None):
+            _wrap_exception_checkpoints(self._trainer, partial(self._save_jointly, self._copy))
+        elif self.first_step in (None, step) and self._trainer.ckpt_path is not None:
+            skip_exception_checkpoints(self._trainer)
+
+    def _save_jointly(self, copy: StateCopy, save: Callable[[], None]) -> None:
+        trainer = self._trainer
+        with ExitStack() as stack:
+            with suppress(TimeoutError):  # a signal has interrupted the copy, so the Trainer is at that point
+                checkpoint = self._build_checkpoint(copy)
+                connector = internals.get_checkpoint_connector(trainer)
+                stack.enter_context(replace_method(connector, "dump_checkpoint", lambda *_, **__: checkpoint))
+                if "byzflow" in checkpoint and checkpoint["global_step"] != trainer.global_step:
+                    # At the same step, the strategy adds the parts of the aggregator's state that other ranks hold.
+                    stack.enter_context(
+                        replace_method(trainer.strategy.reducer, "state_dict", checkpoint["byzflow"].copy)
+                    )
+            save()

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from threading import Event, Thread
+from typing import Any
 
 from msgspec.structs import replace
 
 from byzflow_lightning.ddp.stalls.last_step import LastStep
-from byzflow_lightning.ddp.stalls.store import Post, Status, StoreClient, start_thread
+from byzflow_lightning.ddp.stalls.processes import LocalRanks
+from byzflow_lightning.ddp.stalls.store import Post, Request, Status, StoreClient, start_thread
 
 MIN_BEAT_S = 1.0
 MAX_POSTS_PER_S = 150  # of all ranks together, since rank 0 may serve the store
@@ -21,10 +23,17 @@ class Member:
     """`make_post(is_detailed)` describes this rank. All times leave out a pause of this process, as in a debugger."""
 
     def __init__(
-        self, rank: int, n: int, client: StoreClient, make_post: Callable[[bool], Post], last_step: LastStep
+        self,
+        rank: int,
+        n: int,
+        client: StoreClient,
+        make_post: Callable[[bool], Post],
+        last_step: LastStep,
+        local: LocalRanks,
     ) -> None:
         self.rank = rank
         self.client = client
+        self.local = local
         self._make_post = make_post
         self._last_step = last_step
         self.beat_s = max(MIN_BEAT_S, n / MAX_POSTS_PER_S)
@@ -37,7 +46,7 @@ class Member:
         self._progress_at = self._status_at = self._reply_at = 0.0  # the times of their last changes
         self._progress = (0, 0)
         self._replies = 0
-        self._digest = ""
+        self._digest: tuple[int, str] | None = None
         self._task: Thread | None = None
 
     @property
@@ -48,6 +57,13 @@ class Member:
     @property
     def is_isolated(self) -> bool:
         return self.client.has_failed or self.clock_s - self._reply_at >= self.answer_s
+
+    @property
+    def has_conclusion(self) -> bool:
+        """Whether the training cannot go on, and this rank has nothing to save."""
+        status = self.status
+        is_saving = status.request == "save" and status.saver == self.rank and self.answered != status.number
+        return bool(status.outcome) and (status.judge == self.rank or not is_saving)
 
     def run_beat(self, pause_s: float) -> None:
         start = time.monotonic()
@@ -107,6 +123,27 @@ class Member:
         finally:
             self.answered = status.number
             self.wakeup.set()
+
+    def ask(self, request: Request, skipped: Collection[int] = (), work_s: float = 0, **fields: Any) -> list[int]:
+        """As the judge, send a request to all ranks, and return those that neither answer nor have left."""
+        number = self.status.number + 1
+        self.status = replace(self.status, request=request, number=number, **fields)
+        states = ("running",) if request == "stack" else ("running", "failed", "error")  # these have posted stacks
+
+        def list_silent() -> list[int]:
+            return [rank for rank, post in self.posts.items() if post.state in states and post.answered != number]
+
+        def has_all_answers() -> bool:
+            if not self.client.replies:
+                return self.is_isolated
+            return all(rank in skipped or self.local.has_ended(rank) for rank in list_silent())
+
+        self.run_beat(0)
+        self.wait_until(has_all_answers, work_s + self.answer_s)
+        return list_silent()
+
+    def end_request(self) -> None:
+        self.status = replace(self.status, request="")
 
     def wait_until(self, is_done: Callable[[], bool], timeout_s: float) -> bool:
         """Run beats, at first in quick succession. Return whether the condition holds within the timeout."""

@@ -25,6 +25,8 @@ MIN_SHARE_OF_PART = 0.25
 MIN_SHARE_OF_BATCH = 0.1
 MIN_STANDARD_ERRORS = 3.0  # batches of unequal length vary by chance
 Seconds = tuple[float, float, float, float, float]
+MAX_PENDING_MARKS = 2048  # CUDA queues about a thousand operations
+Mark = tuple[int, int]  # a place in a GPU's stream: the number of the batch, and of the mark within it
 
 
 class Window(NamedTuple):
@@ -52,6 +54,9 @@ class StepTimer:
         self._pending: deque[tuple[int, list[tuple[int, Any]]]] = deque(maxlen=MAX_PENDING_BATCHES)
         self._batches: list[tuple[int, list[float]]] = []
         self._window_count = 0
+        self._events: deque[tuple[Mark, Any]] = deque(maxlen=MAX_PENDING_MARKS)
+        self._mark: Mark = (0, 0)
+        self._stream: Any = None  # of the training
         self.part = WAIT
         self.progress = 0
         self.windows: tuple[Window, ...] = ()
@@ -62,9 +67,37 @@ class StepTimer:
         if self._module is None:
             self._marks.append((part, time.perf_counter()))
         else:
-            event = self._module.Event(enable_timing=True)
-            event.record(self._module.current_stream(self._device))
-            self._marks.append((part, event))
+            self._marks.append((part, self._record_mark()))
+
+    def _record_mark(self) -> Any:
+        assert self._module is not None
+        self._stream = self._module.current_stream(self._device)
+        event = self._module.Event(enable_timing=True)
+        event.record(self._stream)
+        self._mark = (self._mark[0], self._mark[1] + 1)
+        self._events.append((self._mark, event))
+        return event
+
+    def run_after_mark(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a method in which a GPU waits for others. A mark shows whether it has arrived, also for the gradient."""
+        self._record_mark()
+        result = method(*args, **kwargs)
+        if isinstance(result, torch.Tensor) and result.requires_grad:
+            result.register_hook(self._mark_gradient)  # type: ignore[no-untyped-call]
+        return result
+
+    def _mark_gradient(self, _: torch.Tensor) -> None:
+        self._record_mark()
+
+    def locate_device(self) -> tuple[Mark | None, Mark | None]:
+        """Return the last mark that the GPU has passed, or None if it is idle, and the last one that it was sent."""
+        events = tuple(self._events)
+        if not events:
+            return None, None
+        with suppress(RuntimeError):  # a GPU with a lasting error answers nothing
+            if not (self._stream.query() and events[-1][1].query()):
+                return next((mark for mark, event in reversed(events) if event.query()), (0, 0)), events[-1][0]
+        return None, events[-1][0]
 
     def run_part(self, part: int, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a method as a part, and then continue the outer part. After an error, the part stays."""
@@ -78,6 +111,7 @@ class StepTimer:
 
     def begin_batch(self) -> None:
         self._marks = []
+        self._mark = (self._mark[0] + 1, 0)
         self.enter_part(DATA)
 
     def end_batch(self, step: int, is_typical: bool) -> None:

@@ -19,6 +19,7 @@ from byzflow_lightning.reducer.faults.lasting_error import is_collective_wait
 MAX_FRAMES = 60
 MAX_LINE_CHARS = 300
 MAX_PLACE_CHARS = 120
+MAX_ERROR_CHARS = 240
 LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), "<frozen", str(Path(__file__).parents[2]))
 LIBRARY_PACKAGES = {"torch", "lightning", "pytorch_lightning", "lightning_fabric", "torchmetrics", "byzflow"}
 WAITING_MODULES = (
@@ -94,7 +95,7 @@ def find_missing_ranks(posts: Mapping[int, Post], silent: Collection[int], has_s
     """Return the evidence against each rank for which the others wait. Without a stall, a rank may only be late."""
     leavers = [rank for rank, post in posts.items() if post.state == "error"]
     if 0 < 2 * len(leavers) <= len(posts):
-        errors = {rank: sanitize_line(posts[rank].error, MAX_PLACE_CHARS) for rank in leavers}
+        errors = {rank: sanitize_line(posts[rank].error, MAX_ERROR_CHARS) for rank in leavers}
         return {rank: f"it has raised {errors[rank]} in {describe_place(posts[rank])}" for rank in leavers}
     if silent:
         cause = "it does not answer, so it is dead, stopped, cut off or holding the GIL"
@@ -102,18 +103,28 @@ def find_missing_ranks(posts: Mapping[int, Post], silent: Collection[int], has_s
     if not has_stalled:
         return {}
     running = [rank for rank, post in posts.items() if post.state == "running"]
-    busy = [rank for rank in running if not posts[rank].is_waiting]
+    # A host that has run ahead waits for its GPU at any line.
+    busy = [rank for rank in running if not posts[rank].is_waiting and posts[rank].reached is None]
     has_waiting_rank = len(busy) < len(running) or any(post.state == "failed" for post in posts.values())
     if has_waiting_rank and 0 < 2 * len(busy) <= len(posts):
         return {rank: f"the others wait for it, and it is in {describe_place(posts[rank])}" for rank in busy}
     if busy or any(post.state in ("error", "stopped") for post in posts.values()):  # the rest may wait for these
         return {}
+    if 0 < 2 * len(hung := _list_hindmost_devices(posts)) <= len(posts):
+        cause = "the others wait for its device, which has not finished its work"
+        return {rank: f"{cause}; its host is in {describe_place(posts[rank])}" for rank in hung}
     places = {rank: (post.step, post.phase, post.line) for rank, post in posts.items()}
     usual_place, count = Counter(places.values()).most_common(1)[0]
     if 2 * count <= len(posts):
         return {}
     strays = [rank for rank, place in places.items() if place != usual_place]
     return {rank: f"it is at another place than most ranks, in {describe_place(posts[rank])}" for rank in strays}
+
+
+def _list_hindmost_devices(posts: Mapping[int, Post]) -> list[int]:
+    """Return the ranks whose GPU has work left, and has come no further than any other."""
+    first = min(post.reached or post.issued or (0, 0) for post in posts.values())
+    return [rank for rank, post in posts.items() if post.reached == first]
 
 
 def format_stacks(posts: Mapping[int, Post], silent: Collection[int]) -> str:

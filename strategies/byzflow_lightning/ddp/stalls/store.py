@@ -13,12 +13,14 @@ from typing import Any, Literal
 import msgspec
 import torch.distributed as dist
 
-from byzflow_lightning.ddp.stalls.slow_ranks import Window
+from byzflow_lightning.ddp.stalls.slow_ranks import Mark, Window
 
 # A rank is "running" within `fit`. It leaves as "failed" after an error of the group, with an "error" of its own, or
 # as "stopped" at the end or by a signal.
 State = Literal["running", "failed", "error", "stopped"]
 Request = Literal["", "stack", "digest", "save", "exit"]
+# Why a training cannot go on: some ranks are "lost", all have raised an error, or `stall_timeout` has passed.
+Outcome = Literal["", "lost", "common error", "timeout"]
 
 
 class Post(msgspec.Struct, omit_defaults=True):
@@ -31,11 +33,14 @@ class Post(msgspec.Struct, omit_defaults=True):
     line: str = "an unknown line"
     windows: tuple[Window, ...] = ()
     answered: int = 0
+    is_signalled: bool = False  # whether its launcher is about to kill it
     # The others come only on request, or after an error.
     stack: tuple[str, ...] = ()
     is_waiting: bool = False
+    reached: Mark | None = None  # the last mark that its GPU has passed, while that GPU has work left
+    issued: Mark | None = None  # the last mark that it has sent to its GPU
     error: str = ""
-    digest: str = ""
+    digest: tuple[int, str] | None = None  # the number of the point that it remembers, and a hash of those weights
 
 
 class Status(msgspec.Struct, frozen=True):
@@ -48,7 +53,7 @@ class Status(msgspec.Struct, frozen=True):
     number: int = 0  # of the request
     missing: tuple[int, ...] = ()
     saver: int | None = None
-    ends_job: bool = False
+    outcome: Outcome = ""
     first_state: State = "running"  # that of rank 0, whose process may end the store
 
 

@@ -8,9 +8,10 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Collection
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
@@ -18,13 +19,22 @@ import torch.distributed as dist
 from byzflow.common.torch_internals import get_default_store
 from byzflow.errors import format_error
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.hooks import Method, do_nothing, restore_attribute, set_attribute, unwrap_method
+from byzflow_lightning.ddp.hooks import (
+    Method,
+    do_nothing,
+    replace_method,
+    restore_attribute,
+    set_attribute,
+    unwrap_method,
+)
 from byzflow_lightning.ddp.loader_workers import is_worker_death
-from byzflow_lightning.ddp.stalls import stacks
+from byzflow_lightning.ddp.stalls import resume, stacks
 from byzflow_lightning.ddp.stalls.judge import Judge
 from byzflow_lightning.ddp.stalls.last_step import LastStep, skip_exception_checkpoints
 from byzflow_lightning.ddp.stalls.member import Member
 from byzflow_lightning.ddp.stalls.processes import LocalRanks, identify_process
+from byzflow_lightning.ddp.stalls.reports import Reporter
+from byzflow_lightning.ddp.stalls.signals import SignalProbe
 from byzflow_lightning.ddp.stalls.slow_ranks import BACKWARD, DATA, FORWARD, WAIT, StepTimer
 from byzflow_lightning.ddp.stalls.store import Post, State, StoreClient, start_thread
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, find_fault_file, gather_texts
@@ -34,7 +44,7 @@ MAX_TEXT_BYTES = 400
 CLEANUP_S = 5.0  # for rank 0's own hooks after an error, before Lightning's launcher kills it
 
 
-def classify_ending(error: BaseException | None) -> State:
+def classify_ending(error: BaseException | None) -> Literal["stopped", "failed", "error"]:
     if not isinstance(error, Exception):
         return "stopped"
     if is_group_error(error):
@@ -50,7 +60,12 @@ class StallWatch:
     def __init__(self, trainer: Any, fault_log: FaultLog, list_unfit_ranks: Callable[[], Collection[int]]) -> None:
         self._trainer = trainer
         self._thread_id = threading.get_ident()
+        self._state: State = "running"
         self._error: BaseException | None = None
+        self._is_being_killed = False
+        self._resume: resume.Resume | None = None
+        if resume.KEY in (checkpoint := internals.get_loaded_checkpoint(trainer)):
+            self._resume = resume.Resume(trainer, checkpoint, self._note_progress)
         self._wrapped: list[tuple[Any, str]] = []
         self._last_step = LastStep(trainer, list_unfit_ranks)
         self.timer = StepTimer(trainer.strategy.root_device)
@@ -61,9 +76,10 @@ class StallWatch:
         fault_file = Path(first_file) if os.path.isdir(os.path.dirname(first_file)) else own_file
         rank, n = dist.get_rank(), len(claims)
         client = StoreClient(get_default_store(), f"byzflow/stalls/{nonce}", rank, n)
-        self._member = Member(rank, n, client, self._make_post, self._last_step)
         local = LocalRanks([process for *_, process in claims])
-        self.judge = Judge(self._member, self._last_step, fault_log, fault_file, local)
+        self._member = Member(rank, n, client, self._make_post, self._last_step, local)
+        self.judge = Judge(self._member, self._last_step, Reporter(self._member, fault_log, fault_file))
+        self._signals = SignalProbe()
         self._wrap_trainer()
         self._thread = start_thread(self.judge.run)
 
@@ -86,17 +102,16 @@ class StallWatch:
         return send(bucket)
 
     def stop(self, error: BaseException | None = None) -> None:
-        """Tell the others how this rank leaves. After an error of the group, wait until the lost rank is named."""
-        if self.judge.state != "running":
+        """Tell the others how this rank leaves. After an error, wait until the lost ranks are named."""
+        if self._state != "running":
             return
         self._error = error
         if error is None:
-            self.judge.has_finished = True
-            self.timer.progress += 1  # so a pause in the last hook is withdrawn
-        self.judge.state = classify_ending(error)
-        self._member.wakeup.set()
+            self._note_progress()  # so a pause in the last hook is withdrawn
+        state = self._state = classify_ending(error)
+        self.judge.note_departure("finished" if error is None else state)
         # A launcher now signals all ranks, and Lightning's handler would communicate.
-        holds_signal = self.judge.state == "failed" and threading.current_thread() is threading.main_thread()
+        holds_signal = state != "stopped" and threading.current_thread() is threading.main_thread()
         handler = signal.signal(signal.SIGTERM, do_nothing) if holds_signal else None
         try:
             self._thread.join()
@@ -104,13 +119,26 @@ class StallWatch:
             if handler is not None:
                 signal.signal(signal.SIGTERM, handler)
             self._member.client.close(self._member.beat_s)
+            self._signals.close()
             self._error = None
             while self._wrapped:
                 owner, name = self._wrapped.pop()
                 unwrap_method(owner, name)  # `AttackedDDP` wraps the step later
                 restore_attribute(owner, name)
-        if self.judge.saves_last_step and self.judge.state == "failed":
+        if error is not None:
+            self._prepare_exception_checkpoints()
+        self._last_step.forget()  # DDP's hook keeps this watch
+
+    def _prepare_exception_checkpoints(self) -> None:
+        """Let `OnExceptionCheckpoint` save only if all ranks take part. Otherwise the judge has chosen a rank."""
+        outcome = self._member.status.outcome
+        if outcome == "common error" or (not outcome and self._state == "stopped"):
+            self._last_step.prepare_joint_save(is_error=self._state == "error")
+        else:
             skip_exception_checkpoints(self._trainer)
+
+    def _note_progress(self) -> None:
+        self.timer.progress += 1
 
     def _wrap_trainer(self) -> None:
         trainer = self._trainer
@@ -118,10 +146,12 @@ class StallWatch:
         self._wrap_method(trainer.fit_loop.epoch_loop, "advance", self._run_batch)
         self._wrap_method(trainer.strategy, "training_step", partial(self.timer.run_part, FORWARD))
         self._time_inner_method(trainer.strategy, "backward", BACKWARD)
-        if trainer.lightning_module.automatic_optimization:
-            self._wrap_method(trainer.precision_plugin, internals.AFTER_CLOSURE_METHOD, self._run_before_update)
-        else:  # the program may step any optimizer after a backward pass
-            self._wrap_method(trainer.precision_plugin, "post_backward", self._run_before_update)
+        if trainer.strategy.root_device.type != "cpu":
+            disable: Any = torch.compiler.disable
+            self._wrap_method(trainer.fit_loop.epoch_loop.val_loop, "on_run_end", self.timer.run_after_mark)
+            for layer in trainer.lightning_module.modules():
+                if isinstance(layer, torch.nn.SyncBatchNorm):
+                    self._wrap_method(layer, "forward", disable(partial(self._run_synced_layer, layer)))
         for thread in internals.list_process_observers():
             self._wrap_method(thread, internals.KILL_METHOD, self._delay_kill)
 
@@ -130,9 +160,20 @@ class StallWatch:
         set_attribute(owner, name, partial(wrapper, getattr(owner, name)))
         self._wrapped.append((owner, name))
 
+    def _run_synced_layer(self, layer: Any, forward: Method, *args: Any, **kwargs: Any) -> Any:
+        if not layer.training:  # it does not communicate, and the ranks may have unequal numbers of batches
+            return forward(*args, **kwargs)
+        return self.timer.run_after_mark(forward, *args, **kwargs)
+
     def _run_stage(self, run_stage: Method) -> Any:
+        loop, resumed = self._trainer.fit_loop, self._resume
+        self._resume = None
         try:
-            result = run_stage()
+            with (
+                self._last_step.remember_points([] if resumed is None else resumed.loader_states),
+                nullcontext() if resumed is None else replace_method(loop, "run", partial(resumed.run, loop.run)),
+            ):
+                result = run_stage()
         except BaseException as error:  # Lightning calls no `on_exception` in spawned ranks
             self.stop(error)
             raise
@@ -141,30 +182,25 @@ class StallWatch:
 
     def _run_batch(self, advance: Method, *args: Any, **kwargs: Any) -> Any:
         step = self._trainer.global_step
-        if self._last_step.first_step is None:
-            self._last_step.first_step = step
         self.timer.begin_batch()
         result = advance(*args, **kwargs)
         self.timer.end_batch(step, is_typical=self._trainer.fit_loop.batch_idx > 0)  # the first one starts the loader
         return result
 
-    def _run_before_update(self, method: Method, *args: Any, **kwargs: Any) -> Any:
-        result = method(*args, **kwargs)
-        self._last_step.note_update()
-        return result
-
     def _delay_kill(self, kill_ranks: Method) -> None:
         """Name a dead rank and save the last step, before Lightning's launcher kills all ranks."""
-        self.judge.has_rank_died = True
-        self._member.wakeup.set()
+        self._is_being_killed = True
+        if self._state == "running":
+            self.judge.note_departure("killed")
         self._thread.join()
         time.sleep(CLEANUP_S)
         kill_ranks()
 
     def _make_post(self, is_detailed: bool) -> Post:
-        trainer, state, error = self._trainer, self.judge.state, self._error
+        trainer, state, error = self._trainer, self._state, self._error
         validated = trainer.fit_loop.epoch_loop.val_loop.batch_progress.total.ready
         post = Post(state, self.timer.progress + validated, trainer.global_step, windows=self.timer.windows)
+        post.is_signalled = self._is_being_killed or self._signals.has_sigterm()
         frames = stacks.list_frames(stacks.get_running_frame(self._thread_id), error)
         if frames:
             post.phase = self._name_phase(frames)
@@ -172,6 +208,7 @@ class StallWatch:
         if frames and (is_detailed or state != "running"):
             post.stack = tuple(map(str, frames[-stacks.MAX_FRAMES :]))
             post.is_waiting = stacks.is_waiting(frames[-1], has_own_gradients=self.timer.part == WAIT)
+            post.reached, post.issued = self.timer.locate_device()
         if state == "error" and error is not None:
             post.error = format_error(error)[:MAX_TEXT_BYTES]
         return post

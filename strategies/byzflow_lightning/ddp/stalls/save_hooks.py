@@ -1,0 +1,68 @@
+"""The hooks `on_save_checkpoint` of a state that was remembered earlier.
+
+Such a hook may export a model or communicate, so it runs only when a file is written. It then runs on a stand-in for
+its module or callback, which has the attributes of that earlier time.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from copy import copy, deepcopy
+from importlib import import_module
+from typing import Any
+
+from torch import Tensor
+
+from byzflow_lightning import internals
+from byzflow_lightning.ddp.hooks import do_nothing, replace_method
+from byzflow_lightning.ddp.stalls.state_copy import CONSTANT_TYPES, Shared
+
+HOOK = "on_save_checkpoint"
+Attributes = tuple[dict[str, Any], dict[str, Any]]  # the values, and the state dicts of objects that have one
+
+
+class SaveHooks:
+    """The hooks that a Trainer's callbacks and module define."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        overrides = import_module(f"{internals.find_package(trainer)}.utilities.model_helpers").is_overridden
+        self._owners = [owner for owner in (*trainer.callbacks, trainer.lightning_module) if overrides(HOOK, owner)]
+
+    def dump_without_hooks(self) -> Any:
+        with ExitStack() as stack:
+            for owner in self._owners:
+                stack.enter_context(replace_method(owner, HOOK, do_nothing))
+            return internals.dump_checkpoint(self._trainer)
+
+    def list_attributes(self) -> list[Attributes]:
+        return [self._select_attributes(owner) for owner in self._owners]
+
+    def _select_attributes(self, owner: Any) -> Attributes:
+        values: dict[str, Any] = {}
+        states = {}
+        for name, value in vars(owner).items():
+            if isinstance(value, (*CONSTANT_TYPES, Tensor)):
+                values[name] = value
+            elif type(value) in (list, dict, set):
+                values[name] = Shared(copy(value))  # a list may have an entry for each batch
+            elif value is not self._trainer.lightning_module and _is_stateful(value):
+                states[name] = value.state_dict()
+        return values, states
+
+    def run(self, checkpoint: dict[str, Any], attributes: list[Attributes]) -> None:
+        module = self._trainer.lightning_module
+        for owner, (values, states) in zip(self._owners, attributes, strict=True):
+            stand_in = object.__new__(type(owner))
+            vars(stand_in).update(vars(owner))
+            for name, value in values.items():
+                vars(stand_in)[name] = value.value if isinstance(value, Shared) else value
+            for name, state in states.items():
+                part = vars(stand_in)[name] = deepcopy(vars(owner)[name], {id(self._trainer): self._trainer})
+                part.load_state_dict(state)
+            arguments = () if owner is module else (self._trainer, module)
+            getattr(type(owner), HOOK)(stand_in, *arguments, checkpoint)
+
+
+def _is_stateful(value: Any) -> bool:
+    return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
