@@ -111,6 +111,8 @@ def _run_on_host(operation, *args, **kwargs):
 
     tensors = {id(argument): argument for argument in arguments if is_on_device(argument)}
     aliases = {key: alias_on_host(tensor) for key, tensor in tensors.items()}
+    if operation._schema.is_mutable and work.get_current_queue().is_blocked:  # the kernel never runs
+        aliases = {key: alias.clone() for key, alias in aliases.items()}
     args, values = _map_leaves(lambda leaf: aliases.get(id(leaf), leaf), [args, list(kwargs.values())])
     kwargs = dict(zip(kwargs, values, strict=True))
     if kwargs.get("device") is not None:
@@ -132,6 +134,8 @@ def _copy_tensor(source, target, non_blocking=False):
     if not target.numel():
         return target
     work.record_operation("copy", [tensor for tensor in (source, target) if is_on_device(tensor)])
+    if work.get_current_queue().is_blocked and (non_blocking or source.device == target.device):
+        return target
     if non_blocking and not is_on_device(target):
         work.start_copy(alias_on_host(source), target)
         return target

@@ -1,6 +1,13 @@
-"""Registers the backend "strict": gloo behind the checks of NCCL, for tensors of the second device."""
+"""Registers the backend "strict": gloo behind the checks of NCCL, for tensors of the second device.
+
+After `hide_lost_peers`, it also fails as NCCL does: an operation that a rank never joins raises no error, and blocks
+the stream instead of the host.
+"""
 
 import os
+import time
+from contextlib import suppress
+from functools import partial
 from unittest import mock
 
 import torch
@@ -12,6 +19,39 @@ from tests.second_device import SIMULATED_DEVICE, work
 from tests.second_device.device import SECOND, alias_on_host, is_on_device
 
 BACKEND = "strict"
+POLL_S = 0.001
+_loss_file = None  # in which a lost rank tells how many operations it has joined
+_joined_operations = 0
+
+
+def hide_lost_peers(loss_file):
+    global _loss_file
+    _loss_file = loss_file
+    work.completes_work_unasked = True
+
+
+def announce_loss():
+    """Tell the other simulated devices that this one joins no further operation. No timeout could show that."""
+    draft = _loss_file.with_suffix(".draft")
+    draft.write_text(str(_joined_operations))
+    draft.replace(_loss_file)
+
+
+def _run_or_block_stream(start):
+    global _joined_operations
+    if work.get_current_queue().is_blocked:
+        return
+    _joined_operations += 1
+    with suppress(RuntimeError):  # of gloo, for a peer that has ended
+        message = start()
+        while not message.is_completed():
+            if _loss_file.exists() and int(_loss_file.read_text()) < _joined_operations:
+                break
+            time.sleep(POLL_S)
+        else:
+            message.wait()
+            return
+    work.block_stream()
 
 
 def _check_message(name, tensor):
@@ -29,7 +69,13 @@ def _delegate_to_gloo(name):
         for tensor in tensors:
             _check_message(name, tensor)
         work.record_message(name)
-        getattr(group.gloo, name)(*pytree.tree_map(alias_on_host, args), *options.values()).wait()
+        start = partial(getattr(group.gloo, name), *pytree.tree_map(alias_on_host, args), *options.values())
+        if _loss_file is None:
+            start().wait()
+        else:
+            _run_or_block_stream(start)
+        if name == "barrier" and work.get_current_queue().is_blocked:  # NCCL's waits for the stream
+            work.wait_for_ever()
         future = torch.futures.Future()
         future.set_result(tensors[:1])
         return torch._C._distributed_c10d._create_work_from_future(future)

@@ -1,4 +1,4 @@
-"""The module `torch.second`: one device, whose streams do nothing but make the host wait."""
+"""The module `torch.second`: one device, whose streams make the host wait, and can be blocked."""
 
 import time
 from contextlib import contextmanager, nullcontext
@@ -10,12 +10,15 @@ from tests.second_device import work
 
 
 class Event:
-    """Is complete once the host has waited for the device after `record`."""
+    """Is complete once the host has waited for the device after `record`. On a blocked stream, it never is."""
+
+    is_stuck = False
 
     def __init__(self, *args, **options):
         self.recorded_at = -1
 
     def record(self, stream=None):
+        self.is_stuck = (stream or DeviceModule.current_stream()).queue.is_blocked
         self.recorded_at = work.wait_count
         self.time = time.perf_counter()
 
@@ -24,35 +27,48 @@ class Event:
         return 1e3 * (end.time - self.time)
 
     def query(self):
-        return work.wait_count > self.recorded_at
+        return not self.is_stuck and (work.completes_work_unasked or work.wait_count > self.recorded_at)
 
     def synchronize(self):
+        if self.is_stuck:
+            work.wait_for_ever()
         if not self.query():
             work.wait_for_device()
 
     def wait(self, stream=None):
-        pass
+        (stream or DeviceModule.current_stream()).wait_event(self)
 
 
-class Stream(nullcontext):
+class Stream:
     stream_id = device_index = device_type = 0  # FSDP2 reads them since torch 2.16
 
-    def __init__(self, *args, **options):
-        super().__init__(self)
+    def __init__(self, *args, queue=None, **options):
+        self.queue = queue or work.Queue()
+
+    def __enter__(self):
+        work.current_queues.stack.append(self.queue)
+        return self
+
+    def __exit__(self, *error):
+        work.current_queues.stack.pop()
 
     def record_event(self, event=None):
         event = event or Event()
-        event.record()
+        event.record(self)
         return event
 
     def wait_event(self, event):
-        pass
+        self.queue.is_blocked |= event.is_stuck
 
     def wait_stream(self, stream):
-        pass
+        self.queue.is_blocked |= stream.queue.is_blocked
+
+    def query(self):
+        return not self.queue.is_blocked
 
     def synchronize(self):
-        work.wait_for_device()
+        with self:
+            work.wait_for_device()
 
 
 def _make_constant_method(value):
@@ -63,16 +79,25 @@ class DeviceModule:
     """As CUDA, it starts with its first tensor or random state. Until then, it keeps a seed in a queue."""
 
     Event, Stream = Event, Stream
-    current_stream = default_stream = _make_constant_method(Stream())
-    stream = device = _make_constant_method(nullcontext())
+    default_stream = _make_constant_method(Stream(queue=work.default_queue))
+    device = _make_constant_method(nullcontext())
     is_available = _make_constant_method(True)
     _is_in_bad_fork = _make_constant_method(False)
     current_device, device_count = _make_constant_method(0), _make_constant_method(1)
+    mem_get_info = _make_constant_method((2**34, 2**34))
     get_device_name = _make_constant_method("host memory")
     get_amp_supported_dtype = _make_constant_method([torch.float16, torch.bfloat16])
     set_device = empty_cache = _make_constant_method(None)
     has_started = True
     last_seed = None  # only noted: random numbers come from the host's generator
+
+    @staticmethod
+    def current_stream(device=None):
+        return Stream(queue=work.get_current_queue())
+
+    @staticmethod
+    def stream(stream):
+        return stream or nullcontext()
 
     @contextmanager
     def before_start(self):
@@ -102,7 +127,7 @@ class DeviceModule:
         self.manual_seed_all(None)
 
     def synchronize(self, device=None):
-        work.wait_for_device()
+        self.default_stream().synchronize()
 
     def get_rng_state(self, device=None):
         self.start()

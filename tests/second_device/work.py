@@ -1,6 +1,7 @@
-"""Counts of the work on the second device, and the copies to the host that have not arrived yet."""
+"""Counts of the work on the second device, its streams, and the copies to the host that have not arrived yet."""
 
 import sys
+import threading
 from collections import Counter
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -18,9 +19,38 @@ class Work:
     bytes: int = 0  # read and written by the operations
 
 
+class Queue:
+    """What a stream has to do. Once it is blocked, it does nothing more, and the host goes on until it waits for it."""
+
+    is_blocked = False
+
+
+class CurrentQueues(threading.local):
+    def __init__(self):
+        self.stack = []
+
+
+current_queues = CurrentQueues()
+default_queue = Queue()
+completes_work_unasked = False  # else only a wait of the host does, which shows a missing wait
 _counts = []
 _pending_copies = []
 wait_count = 0
+
+
+def get_current_queue():
+    return current_queues.stack[-1] if current_queues.stack else default_queue
+
+
+def block_stream():
+    """Let the current stream finish its work so far, and then wait for ever, as in a kernel that never ends."""
+    if not get_current_queue().is_blocked:
+        finish_copies()
+        get_current_queue().is_blocked = True
+
+
+def wait_for_ever():
+    torch.futures.Future().wait()  # as in CUDA's code, no handler of a signal runs
 
 
 @contextmanager
@@ -51,17 +81,26 @@ def _count_distinct_elements(tensor):
 
 def start_copy(source, target):
     """Copy between host tensors as `non_blocking=True` may: the target holds garbage until the host has waited."""
+    if completes_work_unasked:
+        target.detach().copy_(source)
+        return
     _pending_copies.append((source.clone(), target))
     target.copy_(torch.full((target.itemsize,), POISON, dtype=torch.uint8, device="cpu").view(target.dtype)[0])
 
 
-def wait_for_device():
-    """Finish all copies, and count one wait of the host."""
+def finish_copies():
     global wait_count
     wait_count += 1
     while _pending_copies:
         source, target = _pending_copies.pop(0)
         target.detach().copy_(source)
+
+
+def wait_for_device():
+    """Wait for the current stream: finish all copies, and count one wait of the host."""
+    if get_current_queue().is_blocked:
+        wait_for_ever()
+    finish_copies()
     if _counts:
         frame = sys._getframe()
         while frame is not None and not frame.f_globals.get("__name__", "").startswith("byzflow"):
