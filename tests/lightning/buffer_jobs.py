@@ -172,11 +172,11 @@ def resume_running_mean():
     means = []
     for keeps_state in (True, False):
         module, state = RunningMean(), None
-        for _ in range(10):
+        for steps in (148, 52):  # the first rare sample after the resume is on rank 0
             reducer = RobustReducer()
             if keeps_state and state:
                 reducer.load_state_dict(state)
-            train_in_loop(module, reducer, 20)
+            train_in_loop(module, reducer, steps)
             reducer.compare_replicas()
             state = reducer.state_dict()
         means.append(float(module.mean))

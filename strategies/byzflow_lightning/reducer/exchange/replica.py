@@ -80,7 +80,7 @@ class Replica:
         except RuntimeError:
             hint = "attach one reducer once, and register no other hook"
             raise SpecError(f"the model has a communication hook already: {hint}") from None
-        vars(ddp)["_byzflow_replica"] = self  # the program may drop the reducer
+        vars(ddp)["byzflow_replica"] = self  # the program may drop the reducer
         self.ddp = weakref.ref(ddp)
         self.group, self.overlap = ddp.process_group, overlap
         self.parameters: list[Tensor] = list(ddp.parameters())
