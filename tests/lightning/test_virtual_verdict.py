@@ -49,7 +49,7 @@ def test_a_rare_sample_that_stays_in_a_momentum_makes_no_suspect():
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), 0.1)
 
-    verdict = fit(VirtualWorkers(4), 100, Saturated())
+    verdict = fit(VirtualWorkers(4, 0, momentum=0.9), 100, Saturated())
     assert not any("one direction" in line or "was large" in line for line in verdict.lines())
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import weakref
 from collections import namedtuple
 from copy import deepcopy
@@ -164,7 +163,7 @@ def test_a_nan_from_an_attacker_does_not_stop_training_in_16_mixed() -> None:
 
 @pytest.mark.medium
 def test_a_model_in_bf16_keeps_momenta_in_float32() -> None:
-    workers = VirtualWorkers(4)
+    workers = VirtualWorkers(4, momentum=0.9)
     module = make_module()
     fit_module(module, make_loader(), workers, precision="bf16-true")
     assert module.net[0].weight.dtype == torch.bfloat16
@@ -245,7 +244,7 @@ def test_rejected_workers_are_named_and_logged() -> None:
 
 
 def test_an_honest_worker_whose_gradient_breaks_is_left_out_and_keeps_its_momentum() -> None:
-    workers = VirtualWorkers(4, 1, None, "trimmed_mean")
+    workers = VirtualWorkers(4, 1, None, "trimmed_mean", 0.9)
     calls = 0
     momenta_before: dict[str, Tensor] = {}
 
@@ -333,7 +332,7 @@ def test_unfrozen_layers_begin_with_no_momentum() -> None:
     module = make_module()
     module.net[0].requires_grad_(False)
     before = module.net[0].weight.clone()
-    workers = VirtualWorkers(6, 1, "gaussian", "centered_clipping(tau=1)")
+    workers = VirtualWorkers(6, 1, "gaussian", "centered_clipping(tau=1)", 0.9)
     fit_module(module, make_loader(), UnfreezingCallback(), workers)
     assert set(read_momenta(workers)) == {"net.0.weight", "net.0.bias", "net.2.weight", "net.2.bias"}
     assert not torch.equal(module.net[0].weight, before)
@@ -399,9 +398,11 @@ def test_what_cannot_run_is_an_error_before_training() -> None:
 
 def test_f_alone_gives_the_default_aggregator() -> None:
     assert repr(VirtualWorkers(6, 2, "alie")) == (
-        "VirtualWorkers(n=6, f=2, attack='alie(f=2)', aggregator='arc(f=2) | caf(f=2)')"
+        "VirtualWorkers(n=6, f=2, attack='alie(f=2)', aggregator="
+        "'monitored_mean(f=2, detect_bias=true, discount_repeats=true)')"
     )
-    assert str(VirtualWorkers(6).aggregator) == "mean"
+    assert [VirtualWorkers(n).f for n in (2, 6)] == [0, 1]
+    assert str(VirtualWorkers(6, 0).aggregator) == "mean"
 
 
 @pytest.mark.parametrize(("reduction", "expected"), [("mean", 2.5), ("max", 4.0), ("sum", 10.0)])
@@ -464,12 +465,11 @@ def test_a_batch_that_cannot_be_split_raises(batch: Any, message: str) -> None:
 
 
 @pytest.mark.medium
-def test_a_last_batch_that_is_too_small_is_skipped_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_last_batch_that_is_too_small_goes_to_all_workers() -> None:
     modules = [make_module(), make_module()]
-    fit_module(modules[0], make_loader(batch_size=29), VirtualWorkers(4))
-    assert re.search(r"last batch.*2 samples.*n=4.*skipped", caplog.text)
-    fit_module(modules[1], make_loader(batch_size=29, drop_last=True), VirtualWorkers(4))
-    assert measure_weight_gap(*modules) == 0
+    fit_module(modules[0], make_loader(batch_size=29), VirtualWorkers(29))
+    fit_module(modules[1], make_loader(batch_size=29))
+    assert measure_weight_gap(*modules) < 1e-5
     with pytest.raises(SpecError, match=r"3 samples.*n=4.*batch_size"):
         fit_module(make_module(step=lambda *_: pytest.fail("it trained")), make_loader(batch_size=3), VirtualWorkers(4))
 
@@ -485,6 +485,8 @@ def test_a_loader_for_each_worker() -> None:
     fit_module(modules[0], joint_loader, VirtualWorkers(3, momentum=0.5))
     fit_module(modules[1], worker_loaders, VirtualWorkers(3, momentum=0.5, split=split_loaders))
     assert measure_weight_gap(*modules) == 0
+    assert VirtualWorkers(3, 1).aggregator.exchangeable
+    assert not VirtualWorkers(3, 1, split=split_loaders).aggregator.exchangeable
     with pytest.raises(SpecError, match=r"a batch.*n=4.*got 3"):
         fit_module(make_module(), worker_loaders, VirtualWorkers(4, split=split_loaders))
 
@@ -591,7 +593,7 @@ def test_a_resumed_run_is_the_same_bit_by_bit(package: str, rule: str, attack: s
 
 @pytest.mark.medium
 def test_a_checkpoint_of_another_set_up_is_refused(tmp_path: Path) -> None:
-    trainer = fit_module(make_module(), make_loader(), VirtualWorkers(4, 1, "gaussian", "median"), max_epochs=1)
+    trainer = fit_module(make_module(), make_loader(), VirtualWorkers(4, 1, "gaussian", "median", 0.9), max_epochs=1)
     with silence_lightning():
         trainer.save_checkpoint(tmp_path / "a.ckpt")
     for workers, message in (
@@ -625,3 +627,21 @@ def test_states_of_the_first_format_are_read() -> None:
     for owner in (workers, ranks.reducer):
         with pytest.raises(NewerFormat, match="upgrade byzflow"):
             owner.load_state_dict({"format": formats.LIGHTNING + 1})
+
+
+@pytest.mark.medium
+def test_by_default_healthy_workers_train_as_one_batch_does() -> None:
+    plain, simulated = make_module(), make_module()
+    fit_module(plain, make_loader())
+    fit_module(simulated, make_loader(), VirtualWorkers(3, 1))
+    torch.testing.assert_close(simulated.state_dict(), plain.state_dict())
+
+
+@pytest.mark.medium
+def test_a_resumed_run_keeps_the_momentum_of_its_checkpoint(tmp_path: Path) -> None:
+    unbroken, resumed = make_module(), make_module()
+    fit_module(unbroken, make_loader(), VirtualWorkers(3, 1, momentum=0.9), max_epochs=2)
+    trainer = fit_module(make_module(), make_loader(), VirtualWorkers(3, 1, momentum=0.9), max_epochs=1)
+    trainer.save_checkpoint(tmp_path / "last.ckpt")
+    fit_module(resumed, make_loader(), VirtualWorkers(3, 1), max_epochs=2, ckpt_path=tmp_path / "last.ckpt")
+    torch.testing.assert_close(resumed.state_dict(), unbroken.state_dict(), rtol=0, atol=0)

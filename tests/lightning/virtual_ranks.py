@@ -80,7 +80,7 @@ def run_scenarios(folder: Path) -> dict[str, Any]:
     }
     for name, case in cases.items():
         pair = []
-        for workers in (VirtualWorkers(WORKERS, momentum=0), None):
+        for workers in (VirtualWorkers(WORKERS, f=0), None):
             options = {key: value() if key == "net" else value for key, value in case.items()}
             if options.get("strategy") == "static":
                 with silence_lightning():
@@ -90,7 +90,7 @@ def run_scenarios(folder: Path) -> dict[str, Any]:
         reports[name] = {"from ddp": measure_weight_gap(*pair), "apart": measure_replica_gap(pair[0])}
 
     def make_attacked_workers() -> VirtualWorkers:
-        return VirtualWorkers(6, 2, "gaussian", "momentum | trimmed_mean")
+        return VirtualWorkers(6, 2, "gaussian", "momentum | trimmed_mean", 0.9)
 
     uninterrupted_workers, resumed_workers = make_attacked_workers(), make_attacked_workers()
     straight, _ = fit_with_workers(uninterrupted_workers, adam=True, max_epochs=4)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sized
-from logging import getLogger
 from typing import Any
 
 import torch
@@ -15,7 +14,6 @@ from byzflow.operators import Operator
 from byzflow.registry.spec import parse_aggregator
 from byzflow_lightning.virtual_workers.step_loss import StepLoss
 
-log = getLogger("byzflow_lightning")
 SUPPORTED = ("SingleDeviceStrategy", "DDPStrategy")  # each process holds the whole model
 SHARDED = ("FSDPStrategy", "ModelParallelStrategy", "DeepSpeedStrategy", "XLAStrategy", "SingleDeviceXLAStrategy")
 
@@ -37,9 +35,6 @@ def check_batch_size(loader: Any, n: int) -> None:
         return
     if size < n:
         raise SpecError(f"a batch of {size} samples cannot be shared by n={n} workers: set batch_size >= n")
-    last = len(sampler) % size
-    if 0 < last < n and not loader.drop_last:
-        log.warning("the last batch of each epoch has %d samples for n=%d workers, and is skipped", last, n)
 
 
 def check_on_model(aggregator: Operator, n: int, parameters: Mapping[str, Tensor], step_loss: StepLoss | None) -> None:
