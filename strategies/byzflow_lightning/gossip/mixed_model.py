@@ -1,9 +1,9 @@
-"""The last mixed model, which validations and checkpoints get between two mixes, while training keeps its own."""
+"""The last mixed model, which validations and best checkpoints get between two mixes, while training keeps its own."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from logging import getLogger
 from typing import Any
 
@@ -75,6 +75,26 @@ class MixedModel:
         self._own = None
         self._validated = None
 
+    @contextmanager
+    def lend_own(self) -> Iterator[None]:
+        """Let the module hold the peer's own model for a checkpoint, and then the validated one again."""
+        own, validated = self._own, None
+        if own is not None:
+            with suppress(ModelError):  # a hook has added or removed arrays
+                validated = self._module.read()
+        if own is None or validated is None:
+            yield
+            return
+        if not self._is_replaced:
+            self._copy_changed_buffers(validated, own)
+        self._module.load(own)
+        self._own = None
+        try:
+            yield
+        finally:
+            self._module.load(validated)
+            self._own = own
+
     def replace_arrays(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         """Return a state dict with the common model. The addresses of arrays also reveal tied and renamed ones."""
         if self._own is not None:
@@ -102,12 +122,28 @@ class MixedModel:
                 return {"arrays": self._module.name_arrays(own), "hashes": hashes}
         return {}
 
+    def read_mixed(self) -> dict[str, Any]:
+        """Return the last mixed model for a run that resumes from the peer's own, and hashes of that one's arrays."""
+        with suppress(ModelError):  # a hook has added or removed arrays
+            own = self._module.name_arrays(self._module.read())
+            hashes = {name: hash_rounded(array) for name, array in own.items()}
+            return {"mixed": self._module.name_arrays(self._site.common), "hashes": hashes}
+        return {}
+
+    def resume_mixed(self, saved: Mapping[str, Any]) -> dict[str, Any]:
+        """Load a result of `read_mixed`, and return one of `read_own`. Edited arrays stay, so the join mixes them."""
+        own = self._module.name_arrays(self._module.read())
+        names = [name for name in own if saved["hashes"].get(name) == hash_rounded(own[name])]
+        mixed = {name: saved["mixed"][name].to(own[name]) for name in names}
+        self._module.load(self._module.join_arrays(own | mixed))
+        return {**saved, "arrays": own, "hashes": {name: hash_rounded(array) for name, array in mixed.items()}}
+
     def resume_own(self, saved: Mapping[str, Any], before: State, is_peer: bool) -> None:
         """Add the steps in a result of `read_own` to the common model. `before` was the module's before it joined."""
         common = self._module.name_arrays(self._site.common)
         edited = []
         for name, array in self._module.name_arrays(before).items():
-            if name not in saved["hashes"]:  # version 0.13 has overlooked it
+            if name not in saved["hashes"]:  # it is edited, or the checkpoint lacks it
                 continue
             if saved["hashes"][name] != hash_rounded(array):
                 edited.append(name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from logging import getLogger
 from typing import Any
 
@@ -55,6 +56,15 @@ class DeferredAverage:
         for _ in range(self.pending_updates):
             type(self.average).update_parameters(self.average, self._module)
         self.pending_updates = 0
+
+    def preview_state(self) -> dict[str, Any]:
+        """Return the state dict that the average would have after its pending updates."""
+        state, updates = deepcopy(self.average.state_dict()), self.pending_updates
+        self.apply_updates()
+        preview: dict[str, Any] = deepcopy(self.average.module.state_dict())
+        self.average.load_state_dict(state, strict=False)
+        self.pending_updates = updates
+        return preview
 
     def complete_result(self, trained: dict[str, Any]) -> None:
         """If the module has become the average, add the pending updates to it, with the last trained state."""
