@@ -175,7 +175,10 @@ def test_validation_changes_the_shuffling_only_under_a_seed_of_the_user():
         return read_reply_weights(
             send_initial_weights(
                 client_app(
-                    module=lambda _: kind(), datamodule=lambda _: SampleDataModule(shuffle=True), trainer=trainer
+                    module=lambda _: kind(),
+                    datamodule=lambda _: SampleDataModule(shuffle=True),
+                    trainer=trainer,
+                    seed=0,
                 )
             )
         )

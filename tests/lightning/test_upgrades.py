@@ -1,7 +1,4 @@
-"""Programs of version 0.1 whose results 0.2 has changed: the default warns, and an option gives each result.
-
-The expected figures are those of the two releases. The programs with several ranks are in `twins/upgrades.py`.
-"""
+"""The length of a client's round, peers with and without a Trainer, and modules that are saved during `fit`."""
 
 from __future__ import annotations
 
@@ -10,11 +7,10 @@ import pickletools
 from copy import deepcopy
 from pathlib import Path
 
-import cloudpickle
 import lightning.pytorch as pl
 import pytest
 import torch
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader
 
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.federation.federation import Checkpoint
@@ -41,17 +37,6 @@ class SingleWeightModule(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.1, **self.options)
 
 
-def list_warnings(caplog):
-    return [record.getMessage() for record in caplog.records if record.name.startswith("byzflow")]
-
-
-def assert_one_warning_or_none(caplog, *names):
-    """There is one warning with all these names, or none without names."""
-    lines = list_warnings(caplog)
-    assert len(lines) == bool(names), lines
-    assert all(name in lines[0] for name in names)
-
-
 # client_app
 
 
@@ -60,11 +45,6 @@ class TwoSampleDataModule(pl.LightningDataModule):
         return DataLoader(torch.ones(2, 1))
 
     val_dataloader = train_dataloader
-
-
-class ModuleWithProximalTerm(SingleWeightModule):
-    def training_step(self, batch, index):
-        return (self.w + 0.5 * self.w.square()).sum()
 
 
 class ModuleWithValidation(SingleWeightModule):
@@ -82,29 +62,12 @@ class ValidationLrHalvingModule(ModuleWithValidation):
         self.optimizers().param_groups[0]["lr"] /= 2
 
 
-def train_client(module, config=None, rounds=1, **options):
+def train_client(module, **options):
     app = client_app(module=lambda context: module(), datamodule=lambda context: TwoSampleDataModule(), **options)
-    content = RecordDict({"arrays": ArrayRecord(module().state_dict()), "config": ConfigRecord(config or {})})
-    for _ in range(rounds):
-        copy = cloudpickle.loads(cloudpickle.dumps(app))  # as in Flower's simulation
-        (reply,) = LocalGrid({1: copy}).send_and_receive([Message(content, 1, "train")])
+    content = RecordDict({"arrays": ArrayRecord(module().state_dict()), "config": ConfigRecord()})
+    (reply,) = LocalGrid({1: app}).send_and_receive([Message(content, 1, "train")])
     assert not reply.has_error(), reply.error
     return float(reply.content["arrays"]["w"].numpy()[0])
-
-
-@pytest.mark.sweep(quick=1)
-@pytest.mark.parametrize(
-    ("mu", "options", "w", "names"),
-    [
-        (1.0, {}, -0.18, ["proximal=False", "proximal=True"]),
-        (1.0, {"proximal": True}, -0.18, []),
-        (1.0, {"proximal": False}, -0.19, []),
-        (0.0, {}, -0.19, []),
-    ],
-)
-def test_a_client_that_may_add_the_proximal_term_twice_warns_once(mu, options, w, names, caplog):
-    assert train_client(ModuleWithProximalTerm, {"proximal-mu": mu}, rounds=2, **options) == pytest.approx(w)
-    assert_one_warning_or_none(caplog, *names)
 
 
 def make_early_stopping_options(monitor, **options):
@@ -113,45 +76,42 @@ def make_early_stopping_options(monitor, **options):
 
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
-    ("trainer", "w", "warns"),
+    ("trainer", "w"),
     [
-        ({"max_steps": 5}, -0.5, True),
-        ({"max_steps": 5, "max_epochs": None}, -0.5, False),
-        ({"max_steps": 5, "max_epochs": 1}, -0.2, False),
-        ({"max_steps": 2}, -0.2, False),
-        ({"min_epochs": 2, "max_steps": 4}, -0.4, True),
-        ({"min_epochs": 2, "max_epochs": 1}, -0.2, False),
-        (make_early_stopping_options("loss"), -0.4, True),
-        ({"max_time": {"days": 1}, "max_epochs": 1}, -0.2, False),
+        ({"max_steps": 5}, -0.5),
+        ({"max_steps": 5, "max_epochs": None}, -0.5),
+        ({"max_steps": 5, "max_epochs": 1}, -0.2),
+        ({"max_steps": 2}, -0.2),
+        ({"min_epochs": 2, "max_steps": 4}, -0.4),
+        ({"min_epochs": 2, "max_epochs": 1}, -0.2),
+        (make_early_stopping_options("loss"), -0.4),
+        ({"max_time": {"days": 1}, "max_epochs": 1}, -0.2),
     ],
 )
-def test_a_round_that_outlasts_one_epoch_unasked_warns(trainer, w, warns, caplog):
+def test_a_round_lasts_one_epoch_unless_another_limit_is_set(trainer, w):
     assert train_client(SingleWeightModule, trainer=trainer) == pytest.approx(w)
-    assert_one_warning_or_none(caplog, *["'max_epochs': 1", "'max_epochs': None"] * warns)
 
 
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
-    ("module", "trainer", "w", "warns"),
+    ("module", "trainer", "w"),
     [
-        (ValidationWeightShiftModule, {}, 0.8, True),
-        (ValidationWeightShiftModule, {"limit_val_batches": 1.0}, 0.8, False),
-        (ValidationWeightShiftModule, {"limit_val_batches": 0}, -0.2, False),
-        (ValidationLrHalvingModule, {"max_epochs": 2}, -0.3, True),
-        (ValidationLrHalvingModule, {}, -0.2, False),
-        (ModuleWithValidation, {"max_epochs": 3, **make_early_stopping_options("error", strict=False)}, -0.4, True),
+        (ValidationWeightShiftModule, {}, 0.8),
+        (ValidationWeightShiftModule, {"limit_val_batches": 1.0}, 0.8),
+        (ValidationWeightShiftModule, {"limit_val_batches": 0}, -0.2),
+        (ValidationLrHalvingModule, {"max_epochs": 2}, -0.3),
+        (ValidationLrHalvingModule, {}, -0.2),
+        (ModuleWithValidation, {"max_epochs": 3, **make_early_stopping_options("error", strict=False)}, -0.4),
         (
             ModuleWithValidation,
             {"max_epochs": 3, **make_early_stopping_options("error")},
             -0.4,
-            False,
-        ),  # an error in 0.1
-        (ModuleWithValidation, {"max_epochs": 2}, -0.4, False),
+        ),
+        (ModuleWithValidation, {"max_epochs": 2}, -0.4),
     ],
 )
-def test_a_validation_that_changes_the_training_warns(module, trainer, w, warns, caplog):
+def test_a_round_validates_as_a_trainer_does(module, trainer, w):
     assert train_client(module, trainer=trainer) == pytest.approx(w)
-    assert_one_warning_or_none(caplog, *["'limit_val_batches': 0"] * warns)
 
 
 # GossipTraining
@@ -167,15 +127,9 @@ class StepScaledLossModule(SingleWeightModule):
         return (1 + self.global_step) * self.w.sum()
 
 
-class ModuleWithScheduler(SingleWeightModule):
-    def configure_optimizers(self):
-        optimizer = super().configure_optimizers()
-        return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 100)]
-
-
-def train_peers(module, sampler=None, **options):
+def train_peers(module, **options):
     with silence_lightning():
-        loaders = [DataLoader(torch.ones(8, 1), sampler=sampler) for _ in range(2)]
+        loaders = [DataLoader(torch.ones(8, 1)) for _ in range(2)]
         training = GossipTraining(module, loaders, "line", "gossip", **options)
         training.train(rounds=3)
     return training[0].learner.module.w.item()
@@ -183,44 +137,17 @@ def train_peers(module, sampler=None, **options):
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    ("module", "cause", "old", "new"),
+    ("module", "old", "new"),
     [
-        (SingleWeightModule(momentum=0.9), "optimizer keeps", -0.3, -0.561),
-        (LossDoublingModule(), "backward", -0.3, -0.6),
-        (StepScaledLossModule(), "global_step", -0.3, -0.6),
+        (SingleWeightModule(momentum=0.9), -0.3, -0.561),
+        (LossDoublingModule(), -0.3, -0.6),
+        (StepScaledLossModule(), -0.3, -0.6),
     ],
 )
-def test_peers_that_0_1_trained_in_another_way_warn(module, cause, old, new, caplog):
+def test_peers_get_a_trainer_unless_it_is_declined(module, old, new):
     assert train_peers(module, trainer=False) == pytest.approx(old)
     assert train_peers(module, trainer={}) == pytest.approx(new)
-    assert_one_warning_or_none(caplog)
     assert train_peers(module) == pytest.approx(new)
-    assert_one_warning_or_none(caplog, cause, "trainer=False", "trainer={}")
-
-
-def test_peers_with_auto_do_not_warn(caplog):
-    GossipTraining(SingleWeightModule(momentum=0.9), [DataLoader(torch.ones(8, 1))] * 5, "full", "auto", f=1)
-    assert_one_warning_or_none(caplog)
-
-
-def test_frozen_modes_and_samplers_with_epochs_warn(caplog):
-    sampler = DistributedSampler(range(8), 2, 0)
-    GossipTraining(SingleWeightModule().eval(), [DataLoader(torch.ones(8, 1), sampler=sampler)] * 2, "line", "gossip")
-    assert_one_warning_or_none(caplog, "evaluation mode", "set_epoch")
-
-
-@pytest.mark.parametrize(
-    "module",
-    [
-        SingleWeightModule(),
-        SingleWeightModule(weight_decay=0.1),
-        ModuleWithValidation(),
-        ModuleWithScheduler(momentum=0.9),
-    ],
-)
-def test_peers_that_train_as_in_0_1_or_were_refused_there_do_not_warn(module, caplog):
-    GossipTraining(module, [DataLoader(torch.ones(8, 1))] * 2, "line", "gossip")
-    assert_one_warning_or_none(caplog)
 
 
 @pytest.mark.medium

@@ -28,8 +28,10 @@ def described(name: str) -> tuple[Tensor, Tensor]:
 
 def new_layer(name: str) -> nn.Module:
     """Return a last layer for ten classes."""
-    torch.manual_seed(0)
-    return nn.Linear(described(name)[0].shape[1], 10)
+    features = described(name)[0].shape[1]
+    with torch.random.fork_rng():  # a client's later random numbers must not follow from a public seed
+        torch.manual_seed(0)
+        return nn.Linear(features, 10)
 
 
 def part(name: str, client: int, clients: int) -> tuple[Tensor, Tensor]:

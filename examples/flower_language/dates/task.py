@@ -21,9 +21,10 @@ def load(name: str) -> tuple[Any, Any, dict[str, Tensor]]:
     """
     tokenizer = AutoTokenizer.from_pretrained(name)
     tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
-    torch.manual_seed(0)
     model = AutoModelForCausalLM.from_pretrained(name).float()  # Flower sends no bfloat16
-    model = get_peft_model(model, LoraConfig(r=8, lora_alpha=16, task_type="CAUSAL_LM"))
+    with torch.random.fork_rng():  # a client's later random numbers must not follow from a public seed
+        torch.manual_seed(0)
+        model = get_peft_model(model, LoraConfig(r=8, lora_alpha=16, task_type="CAUSAL_LM"))
     return model, tokenizer, adapters(model)
 
 

@@ -15,8 +15,9 @@ from typing import Any
 
 import torch
 
+from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.errors import ArgumentError, SpecError
-from byzflow.learning.randomness import seed_global_rngs
+from byzflow.learning.randomness import randomize_global_rngs, seed_global_rngs
 from byzflow.operators import seeded
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
@@ -122,10 +123,12 @@ def silence() -> Iterator[None]:
 def seed_random_state(seed: int | None, *counters: int) -> Iterator[None]:
     """Make the global random numbers of torch, numpy and Python depend on `seed` and `counters` alone.
 
-    Afterwards their old state is restored. A seed of None changes nothing.
+    Afterwards their old state is restored. Without a seed, nobody can repeat them.
     """
     if seed is None:
-        yield
+        with fork_global_rngs():
+            randomize_global_rngs()
+            yield
         return
     for number in counters:
         seed = int(torch.randint(2**62, (), generator=seeded(seed, "client_app", number), device="cpu"))
