@@ -45,6 +45,7 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".trainer.connectors.checkpoint_connector:_CheckpointConnector", "dump_checkpoint"),
     PrivateNames(".trainer.connectors.checkpoint_connector:_CheckpointConnector", "_loaded_checkpoint"),
     PrivateNames(".callbacks:ModelCheckpoint", "_last_checkpoint_saved _last_global_step_saved"),
+    PrivateNames(".callbacks:ModelCheckpoint", "_save_last_checkpoint _save_topk_checkpoint"),
     PrivateNames(".callbacks:ModelCheckpoint", "_defer_save_until_validation", since=(2, 6)),
     PrivateNames(".loops:_FitLoop", "_combined_loader_states_to_load on_advance_end on_run_start skip"),
     PrivateNames(".utilities:CombinedLoader", "_load_state_dicts _state_dicts"),
@@ -65,6 +66,8 @@ TORCHMETRICS_NAMES = (
 )
 BATCH_TRANSFER_HOOK = "_on_before_batch_transfer"
 EARLY_STOPPING_CHECK = "_run_early_stopping_check"
+SAVE_LAST_METHOD = "_save_last_checkpoint"
+SAVE_TOP_METHOD = "_save_topk_checkpoint"
 SIGTERM_HANDLER = "_sigterm_notifier_fn"
 SIGTERM_BROADCAST = "_broadcast_sigterm_tensor"  # older versions have none
 REQUEUE_HANDLER = "_slurm_sigusr_handler_fn"

@@ -23,9 +23,7 @@ OLDER_RULE = "arc(f=1) | caf(f=1)"
 def test_the_rule_is_that_for_ranks() -> None:
     assert str(RobustDDP("auto", f=1).reducer.aggregator) == str(RobustReducer(" Auto(f=1)").aggregator) == DDP_RULE
     assert str(VirtualWorkers(4, 1, None, "auto").aggregator) == DDP_RULE
-    assert (
-        str(RobustDDP("auto", f=0).reducer.aggregator) == str(VirtualWorkers(4, aggregator="auto").aggregator) == "mean"
-    )
+    assert str(RobustDDP("auto", f=0).reducer.aggregator) == str(VirtualWorkers(4, 0).aggregator) == "mean"
     assert str(RobustDDP().reducer.aggregator) == str(RobustDDP("auto").reducer.aggregator) == DDP_RULE
 
 

@@ -116,16 +116,16 @@ def test_batches_that_accumulate_by_hand_are_no_steps():
 
 
 @pytest.mark.parametrize("has_average", [False, pytest.param(True, marks=needs_averaging)])
-def test_validation_and_checkpoints_between_mixes_get_a_common_model(has_average, tmp_path):
+def test_validation_and_best_checkpoints_between_mixes_get_a_common_model(has_average, tmp_path):
     def make_callbacks(index):
-        options = {"every_n_train_steps": 3, "save_top_k": -1, "save_weights_only": not has_average}
+        options = {"monitor": "loss", "save_top_k": -1, "save_weights_only": not has_average}
         checkpoint = callbacks.ModelCheckpoint(tmp_path / str(index), "{step}", **options)
         return [checkpoint, callbacks.EMAWeightAveraging(decay=0.5)] if has_average else [checkpoint]
 
     modules = make_modules(sites.Tied)
     fit_sites(modules, make_callbacks, {"aggregator": "mean"}, val_check_interval=2)
     torch.testing.assert_close(modules[0].validated, modules[1].validated)
-    for step in 3, 6, 9:
+    for step in 2, 6, 10:
         first, second = (torch.load(tmp_path / site / f"step={step}.ckpt")["state_dict"] for site in "01")
         torch.testing.assert_close(first, second)
 
@@ -388,7 +388,7 @@ def test_a_run_that_resumes_between_mixes_keeps_its_steps(val_check_interval, tm
         return models
 
     unbroken = fit(make_callbacks, max_epochs=1, val_check_interval=val_check_interval)
-    assert caplog.text.count("from before the training") == 3
+    assert caplog.text.count("from before the training") == (3 if val_check_interval == 2 else 0)
     resumed = fit(checkpoints=[tmp_path / site / "step=2.ckpt" for site in "012"], max_epochs=2)
     assert torch.equal(resumed[2], unbroken[2])
 
@@ -467,7 +467,8 @@ def test_a_resumed_run_keeps_edits_of_its_checkpoint_and_no_nan(tmp_path):
         assert (biases[0] == pytest.approx(7)) == (kind is Edited)
 
 
-def test_a_resumed_run_keeps_the_edit_of_one_number_in_a_large_array(tmp_path, caplog):
+@pytest.mark.parametrize("monitor", [None, "loss"])
+def test_a_resumed_run_keeps_the_edit_of_one_number_in_a_large_array(monitor, tmp_path, caplog):
     class Large(sites.Plain):
         def setup(self, stage):
             self.table = torch.nn.Parameter(torch.ones(100_000))
@@ -476,13 +477,13 @@ def test_a_resumed_run_keeps_the_edit_of_one_number_in_a_large_array(tmp_path, c
             checkpoint["state_dict"]["table"][1] = 0
 
     def make_callbacks(index):
-        return [callbacks.ModelCheckpoint(tmp_path / str(index), "{step}", save_top_k=-1, every_n_train_steps=2)]
+        return [callbacks.ModelCheckpoint(tmp_path / str(index), "{step}", monitor, save_top_k=-1)]
 
-    fit_sites(make_modules(Large), make_callbacks, max_epochs=1)
+    fit_sites(make_modules(Large), make_callbacks, max_epochs=1, val_check_interval=2)
     modules = make_modules(Large)
     fit_sites(modules, checkpoints=[tmp_path / site / "step=2.ckpt" for site in "012"], max_epochs=2)
     assert modules[0].table[:3].tolist() == pytest.approx([1, 0, 1])
-    assert caplog.text.count("(table)") == 3
+    assert caplog.text.count("(table)") == (3 if monitor else 0)  # only a best checkpoint loses steps
 
 
 @needs_averaging
