@@ -158,7 +158,7 @@ def make_server_round(nodes: list[Noisy], bits: int | None) -> Callable[[], Awai
     """Return the work of a remote server in a round, without sockets: from new frames to the aggregate."""
     contract = Contract("run", "schema", STAR_D, nodes[0].x.dtype, bits=bits)
     sent = [node.x.bfloat16() if bits else node.x for node in nodes]
-    aggregator = NodeAggregator(resolve_aggregator(None, STAR_F), STAR_F)
+    aggregator = NodeAggregator(resolve_aggregator("arc | caf", STAR_F), STAR_F)
 
     async def run_round() -> None:
         mailbox = NodeMailbox()

@@ -77,6 +77,9 @@ def choose_aggregator(
     operator = parse_aggregator(replace_auto(spec, policy, f), f)
     if not is_f_given:  # the mean has none, and shows an attack without a defence
         f = fill_f(operator, f).made_for
+        if f and f == group.attackers and 2 * f >= group.size and not lacks_f(spec):  # as to see the median break
+            operator = parse_aggregator(replace_auto(spec, policy, None))
+            f = operator.made_for
     has_own_vector = kind == "gossip" or (kind == "peer" and operator.starts_from_own)  # a peer takes any rule
     return Choice(resolve_aggregator(operator, f, own=has_own_vector), f or 0, policy)
 
@@ -87,6 +90,9 @@ def _choose_omitted_f(
     spec = AUTO if aggregator is None else aggregator
     if group.attackers:
         return group.attackers
+    own_f = _find_f(spec, None)
+    if own_f is not None:
+        return own_f
     if kind == "ddp":
         return 1
     neighbours = group.size - 1
@@ -124,13 +130,26 @@ def count_sampled_fifth(sampled: int, members: int, rounds: int) -> int:
     return compute_sample_f(members, count_fifth(members), sampled, rounds)
 
 
-def lacks_f(spec: object) -> bool:
-    """Return whether a spec is complete only with an f from outside, as "krum" and "nnm | auto" are."""
-    return isinstance(spec, str) and _parse_f(spec, None) is None and _parse_f(spec, 1) == 1
-
-
-def _parse_f(spec: str, f: int | None) -> int | None:
+def lacks_f(aggregator: str | Operator) -> bool:
+    """Return whether an aggregator works only with an f from outside, as "krum" and "nnm | auto" do."""
+    if not takes_f(aggregator):
+        return False
     try:
-        return parse(spec, f).declared
+        operator = parse(aggregator)
+        operator.check(operator.min_senders)
+    except SpecError:
+        return True
+    return False
+
+
+def takes_f(aggregator: str | Operator) -> bool:
+    """Return whether an aggregator has no f of its own, and can use one, as "median" can."""
+    return _find_f(aggregator, None) is None and _find_f(aggregator, 1) == 1
+
+
+def _find_f(aggregator: str | Operator, f: int | None) -> int | None:
+    """Return the f that an aggregator has if it is given this one; None if it has none, or is invalid."""
+    try:
+        return fill_f(parse(aggregator, f), f).made_for
     except SpecError:
         return None

@@ -89,4 +89,6 @@ def _apply_earlier_defaults(run: PlannedRun) -> PlannedRun:
     elif run.auto is not None:
         spec = expand_auto(run.auto.spec, run.auto.rule, f)
     config = replace_keys(run.config, "aggregation", aggregator=format_stored_spec(parse_aggregator(spec, f)))
+    if run.follows_default_f:
+        config = replace_keys(config, "federation", exchange="")
     return replace(run, config=apply_earlier_split(config))

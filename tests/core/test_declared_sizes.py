@@ -15,7 +15,7 @@ from byzflow.ledger import Ledger, check
 from byzflow.rows import Shifted
 
 SIZES = [20000, 600, 100, 40]
-DEFAULT_AGGREGATOR = resolve_aggregator(f=1)
+DEFAULT_AGGREGATOR = resolve_aggregator("arc | caf", 1)
 
 
 def draw_updates(n, seed=0, d=6):
@@ -82,7 +82,7 @@ def test_malicious_sites_move_the_result_by_their_share_whoever_is_missing(dtype
         present = int(random.integers(f, n + 1))
         rows = draw_updates(present, seed).to(dtype)
         rows[:f] = rows[0] * float(random.choice([1, 3, 1e3, 1e30]))
-        operator = resolve_aggregator(f=f)
+        operator = resolve_aggregator("arc | caf", f)
         center = aggregate_round(operator, rows, n - present).value
         value = aggregate_round(operator, rows, n - present, sizes=sizes.tolist()).value
         farthest = max([0, *(rows[f:] - center).norm(dim=1).tolist()])

@@ -79,7 +79,7 @@ def test_keep_counts_rows_that_are_not_finite_as_far_away() -> None:
 def test_rejected_rows_may_leave_too_few() -> None:
     x = draw_rows(7)
     x[:3] = torch.nan
-    with pytest.raises(NotEnoughSenders, match=r"krum\(f=2\).*least 7.*got 4"):
+    with pytest.raises(NotEnoughSenders, match=r"krum\(f=5\).*least 13.*got 4"):
         byzflow.aggregate("krum(f=5)", x)
 
 

@@ -158,7 +158,9 @@ def test_the_f_of_a_sample_needs_a_possible_draw(change):
         ("trimmed_mean", 4, 10, 1, WARNING),
         ("trimmed_mean", 3, 10, 1, WARNING),
         ("trimmed_mean", 2, 10, 1, INFO),
-        ("bulyan", 11, 11, 2, WARNING),
+        ("bulyan", 11, 11, 3, INFO),
+        ("bulyan", 11, 40, 3, WARNING),
+        ("krum", 10, 100, 3, WARNING),
         ("bulyan", 15, 15, 3, INFO),
     ],
 )
@@ -166,14 +168,6 @@ def test_without_f_a_fifth_is_tolerated_or_the_shortfall_is_warned_of(spec, samp
     rule = Tolerance(spec)
     assert rule.choose_f(sampled, members, 100) == f
     assert rule.describe_f(f, sampled, members, 100, "loss")[0] == level
-
-
-@pytest.mark.parametrize(
-    ("sampled", "members", "remedy"),
-    [(10, 14, "needs 15 members"), (10, 15, "at least 15"), (10, 16, "needs 19 members")],
-)
-def test_a_rule_that_needs_more_members_than_exist_is_named(sampled, members, remedy):
-    assert remedy in Tolerance("bulyan").describe_f(1, sampled, members, 100, "loss")[1]
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,7 @@
 """`RobustServer` with validation data and without f."""
 
+import re
+
 import numpy as np
 import pytest
 import torch
@@ -133,11 +135,11 @@ def test_a_resume_changes_nothing(spec):
         assert whole.train_rounds(1).weights == resumed.train_rounds(1).weights
 
 
-def test_a_run_of_0_7_keeps_its_rule_and_tolerates_any_minority(caplog):
+def test_a_run_of_0_7_takes_todays_rule_and_tolerates_any_minority(caplog):
     caplog.set_level("INFO", "byzflow")
     server = byzflow.RobustServer(server_loss=lambda step: step.square().sum())
     server.load_state_dict(torch.load(STATE_OF_0_7, weights_only=True))
-    assert "selects validated_mean" in caplog.messages[-1]
+    assert re.search("used validated_mean.* continues with vetted_mean", caplog.messages[-1])
     updates = dict.fromkeys(range(9), torch.ones(2)) | dict.fromkeys(range(4), torch.full((2,), 1e6))
     assert server.aggregate(updates).value.max() <= 1.5
     assert "f=4 of 9" in caplog.text

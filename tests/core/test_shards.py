@@ -69,7 +69,7 @@ def unwrap_results(results: list[Aggregation | Exception]) -> list[Aggregation]:
 @pytest.mark.parametrize("d", [1, 2, 1000])
 @pytest.mark.parametrize("spec", RULES)
 def test_shards_give_the_parts_of_the_whole(spec: str, d: int, has_nan: bool) -> None:
-    x = torch.randn(9, d, generator=torch.Generator().manual_seed(d)) + 3
+    x = torch.randn(10, d, generator=torch.Generator().manual_seed(d)) + 3
     if has_nan:
         x[4, d - 1] = torch.nan  # in the last shard alone
     whole = byzflow.parse(spec).explain(x)

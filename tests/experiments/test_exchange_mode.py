@@ -42,7 +42,8 @@ def sweep_file(tmp_path: Path) -> Path:
 
 
 def test_the_exchange_does_not_depend_on_the_aggregator(sweep_file: Path) -> None:
-    assert list_exchange_modes(read_plan(str(sweep_file))) == ["gradients", "updates"] * 3
+    assert list_exchange_modes(read_plan(str(sweep_file))) == ["updates"] * 6
+    assert list_exchange_modes(read_plan(str(sweep_file), ["aggregation.f=0"])) == ["gradients", "updates"] * 3
     with_f = read_plan(str(sweep_file), ["aggregation.f=1"])
     assert list_exchange_modes(with_f) == ["updates"] * 6
     momentum = read_plan(str(sweep_file), ["training.worker_momentum=0.9"])
@@ -60,7 +61,7 @@ def test_a_sweep_that_an_earlier_release_began_goes_on_as_it_was(sweep_file: Pat
     with Store(sweep_file.with_suffix(".db")) as store:
         store.add([(mean.legacy_run.ids[-1], {}, Result([(1, "accuracy", 0.5)], 1.0))])
     resumed_plan = plan.match_stored_runs({mean.legacy_run.ids[-1]})
-    assert list_exchange_modes(resumed_plan)[:2] == ["gradients"] * 2
+    assert list_exchange_modes(resumed_plan)[1] == "gradients"
     result = CliRunner().invoke(group, ["sweep", str(sweep_file), "--on", "thread:"])
     assert result.exit_code == 0, result.output
     assert "6 runs, 1 done" in result.stderr
@@ -82,7 +83,7 @@ def test_a_federation_in_python_has_the_same_default_exchange() -> None:
 
 def test_a_baseline_without_attackers_is_found_again(sweep_file: Path) -> None:
     """It has the exchange of the runs beside it, for which an f is given. Early 0.1 stored it without."""
-    first = read_plan(str(sweep_file)).runs[0]
+    first = read_plan(str(sweep_file), ["aggregation.aggregator=mean"]).runs[0]
     plan = read_plan(str(sweep_file), ["aggregation.f=1"])
     assert plan.runs[0].id != first.id
     assert plan.match_stored_runs({first.id}).runs[0].id == first.id

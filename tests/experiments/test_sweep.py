@@ -210,7 +210,13 @@ def test_any_key_that_can_change_a_figure_changes_the_id() -> None:
     for section, table in plain.as_dict().items():
         names = RESULT_NEUTRAL_KEYS.get(section, ())
         for key, value in table.items():
-            new = {"aggregator": "median", "name": "ipm", "description": __file__}.get(key)
+            new = {
+                "aggregator": "median",
+                "name": "ipm",
+                "description": __file__,
+                "topology": "ring",
+                "roles": "train",
+            }.get(key)
             new = new or other.get(type(value), (1, 2))
             new = not value if isinstance(value, bool) else new
             changed = msgspec.structs.replace(getattr(plain, section), **{key: new})
@@ -240,13 +246,14 @@ class FutureConfig(Config, frozen=True):
 @pytest.mark.parametrize(
     ("data", "id"),
     [
-        ({}, "e734bd703c7c"),
+        ({"aggregation": {"aggregator": "mean"}}, "e734bd703c7c"),
         ({"data": {"partition": "gamma", "gamma": 0.0}, "nodes": {"honest": 10, "byzantine": 3}}, "ee9f4e1b6ca6"),
         ({"training": {"momentum": 0.0}, "attack": {"name": "alie(z=1.5)"}, "nodes": {"byzantine": 2}}, "2ad447bfc144"),
     ],
 )
 def test_a_stored_sweep_resumes_after_an_upgrade(data: dict[str, Any], id: str) -> None:
     """If an id here changes, users train everything again: give a new key an empty default."""
+    data = {"aggregation": {"aggregator": "arc | caf"}} | data
     run_id = compute_run_id(convert_to_struct(data, Config, ""))
     assert (run_id[:12], run_id) == (id, compute_run_id(convert_to_struct(data, FutureConfig, "")))
     assert run_id != compute_run_id(
@@ -370,13 +377,14 @@ def test_settings_are_chosen_on_validation_data_at_the_last_round(sweep_file: Pa
 def test_changed_code_of_a_plugin_is_another_run(monkeypatch: pytest.MonkeyPatch) -> None:
     code = {"byzflow_aggregators.median": "old"}
     monkeypatch.setattr("byzflow.experiments.identity.hash_module_source", code.get)
-    usual = compute_run_id(Config())
+    config = convert_to_struct({"aggregation": {"aggregator": "mean"}}, Config, "")
+    usual = compute_run_id(config)
     names = registry.installed().names
     theirs = names | {"mean": replace(names["mean"], package="somebody's")}
     monkeypatch.setattr(registry, "installed", lambda: replace(registry.load_registry(()), names=theirs))
-    before = compute_run_id(Config())
+    before = compute_run_id(config)
     code["byzflow_aggregators.mean"] = "new"
-    assert len({usual, before, compute_run_id(Config())}) == 3
+    assert len({usual, before, compute_run_id(config)}) == 3
 
 
 def test_f_is_for_the_aggregators_that_take_it(tmp_path: Path) -> None:

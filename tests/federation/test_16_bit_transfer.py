@@ -71,7 +71,7 @@ def draw_vectors(n: int, d: int) -> list[Tensor]:
 
 
 def test_a_server_aggregates_16_bits_without_a_float32_copy_of_any_vector() -> None:
-    vectors, aggregator = draw_vectors(7, 1 << 19), NodeAggregator(resolve_aggregator(None, 2), 2)
+    vectors, aggregator = draw_vectors(7, 1 << 19), NodeAggregator(resolve_aggregator("arc | caf", 2), 2)
     assert measure_largest_allocation(lambda: aggregator.aggregate(receive_in_16_bits(vectors))) < vectors[0].nbytes
 
 

@@ -130,18 +130,15 @@ def test_settings_that_protect_nobody_are_errors() -> None:
     def make_federation(*arguments: Any, **options: Any) -> Federation:
         return Federation([FixedGradientNode([1.0]) for _ in range(7)], *arguments, **options)
 
-    assert make_federation(f=2).aggregator == "arc(f=2) | caf(f=2)"
-    assert make_federation("ring", f=1).aggregator == "ios(f=1)"
     for aggregator in (None, "geometric_median"):
         with pytest.raises(NotEnoughSenders, match=r"2 neighbours.*f=2 "):
             make_federation("ring", aggregator, f=2)
     for arguments, message in [
-        ((), r"give f.*participants"),
-        (("ring",), r"give f.*neighbours"),
+        (("ring", "auto"), r"4 neighbours.*got 2"),
         (("star", "mean", 3), "f=3 has no effect"),
         (("star", "cs_plus", 1), "a server has none"),
         (("star", "monna", 1), "a server has none"),
-        (("ring", "cs_plus"), "needs f"),
+        (("ring", "cs_plus"), "set f=1"),
     ]:
         with pytest.raises(SpecError, match=message):
             make_federation(*arguments)

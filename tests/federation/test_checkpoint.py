@@ -215,7 +215,7 @@ def test_a_run_that_resumes_from_nothing_says_so(tmp_path: Path, caplog: pytest.
 
 def test_a_checkpoint_of_something_else_is_refused(tmp_path):
     Federation(
-        [CrashableNode(0), CrashableNode(1), CrashableNode(2)], "ring", "median", checkpoint=Checkpoint(tmp_path)
+        [CrashableNode(0), CrashableNode(1), CrashableNode(2)], "ring", "median", 0, checkpoint=Checkpoint(tmp_path)
     ).train(1)
     for nodes, graph, defence, seed, message in [
         (3, "ring", "mean", 0, "aggregator 'median"),
@@ -227,6 +227,7 @@ def test_a_checkpoint_of_something_else_is_refused(tmp_path):
             [CrashableNode(k) for k in range(nodes)],
             graph,
             defence,
+            0,
             seed=seed,
             checkpoint=Checkpoint(tmp_path, resume=True),
         )

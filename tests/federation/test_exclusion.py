@@ -68,12 +68,6 @@ def test_a_server_loss_selects_the_validated_rule():
     assert str(federation.aggregator).startswith("vetted_mean(f=1,")
 
 
-@pytest.mark.parametrize(("aggregator", "f", "count"), [(None, 1, 1), (None, 0, 0), ("ios", 1, 0), ("auto", 1, 0)])
-def test_only_a_run_without_an_aggregator_is_told_of_auto(caplog, aggregator, f, count):
-    Federation(make_nodes_with_label_flipper(), "complete", aggregator, f=f).train(2)
-    assert caplog.text.count("no aggregator is set") == count
-
-
 def test_only_links_between_clusters_are_bridges():
     assert find_bridges(topology("clusters(sizes=5+5, links=1)", 10)) == {4: {5}, 5: {4}}
     for name in "ring", "complete", "k_regular:4", "k_regular:6", "random_regular_each:4":

@@ -113,8 +113,8 @@ def test_a_run_that_proves_nothing_ends_with_its_reason_and_no_figure(config_fil
         patch.syspath_prepend(tmp_path)
         result = invoke_run(config_file, "--json", "--set", "model.name=broken_by_test:FailingModel")
     assert (result.exit_code, result.stdout) == (1, "")
-    warning, reason = result.stderr.splitlines()
-    assert "no aggregator is set" in warning
+    choice, reason = result.stderr.splitlines()
+    assert '"auto" selects adaptive_mean' in choice
     assert reason == "byzflow: round 2: node 0 failed: RuntimeError: tired"
 
 
@@ -213,12 +213,12 @@ def test_a_loss_that_is_no_number_is_null_in_json(config_file: str) -> None:
 def test_check_runs_nothing(config_file: str) -> None:
     result = invoke_run(config_file, "--check")
     assert result.stdout == (
-        "star: 5 nodes, 1 Byzantine (sign_flip); arc(f=1) | caf(f=1); mlp on synthetic, iid; 3 rounds\n"
+        "star: 5 nodes, 1 Byzantine (sign_flip); adaptive_mean(f=1, stretch=false); mlp on synthetic, iid; 3 rounds\n"
     )
     assert json.loads(invoke_run(config_file, "--check", "--json").stdout)["nodes"]["count"] == 5
     changes = ("federation.topology=ring", "nodes.byzantine=2", "federation.churn=0.3", "federation.loss=0.2")
     ring = invoke_run(config_file, "--check", *(f"--set={setting}" for setting in changes)).stdout
-    assert ring.startswith("ring: 5 nodes, 2 Byzantine (sign_flip); ios(f=1)"), "no node hears both"
+    assert ring.startswith("ring: 5 nodes, 2 Byzantine (sign_flip); screened_gossip(f=1"), "no node hears both"
     assert ring.endswith("; 3 rounds, churn 0.3, loss 0.2\n")
 
 
@@ -229,7 +229,7 @@ def test_check_runs_nothing(config_file: str) -> None:
         (("--set", "nodes.count=1"), r"nodes.count: .*got 1"),
         (
             ("--set", "aggregation.f=2", "--set", "nodes.count=4"),
-            r"aggregation: arc.*f=2.*at least 5",
+            r"aggregation: adaptive_mean.*f=2.*at least 5",
         ),
         (("--set", "metrics.file=m.txt"), r"metrics.file: m.txt .*jsonl"),
         (("--resume",), r"federation.resume: .*federation.checkpoint"),

@@ -89,7 +89,7 @@ def test_settings_that_cannot_work_are_refused_before_the_first_round(tmp_path):
         ),
         (lambda: make_loss_selection_federation(reports=Reports(ledger=tmp_path)), "a ledger cannot store"),
         (lambda: Federation(make_linear_learners(5), "ring", "loss_selection", server_loss=loss), "has no server"),
-        (lambda: Federation(make_linear_learners(5), f=1, server_loss=loss), "remove server_loss"),
+        (lambda: Federation(make_linear_learners(5), "star", "krum", f=1, server_loss=loss), "remove server_loss"),
     ):
         with pytest.raises(ByzflowError, match=message):
             build()

@@ -30,19 +30,18 @@ def test_a_peer_that_opposes_both_others_is_named(rule, factor, suspects):
 
 
 @pytest.mark.parametrize(
-    ("factors", "release", "excluded"),
+    ("factors", "excluded"),
     [
-        ([1, 1, -1], "", [2]),
-        ([1, 1, -1], "0.14", []),
-        ([-1, 1, 1], "", []),
-        ([1, -1], "", []),
-        ([1, -1, 0], "", []),
-        ([1, -1, torch.nan], "", []),
+        ([1, 1, -1], [2]),
+        ([-1, 1, 1], []),
+        ([1, -1], []),
+        ([1, -1, 0], []),
+        ([1, -1, torch.nan], []),
     ],
 )
-def test_an_exclusion_needs_two_trained_models_against_one(factors, release, excluded):
+def test_an_exclusion_needs_two_trained_models_against_one(factors, excluded):
     module = ModuleState(nn.Linear(200, 1, bias=False))
-    mixer = make_mixer(MixOptions(), 3, release)
+    mixer = make_mixer(MixOptions(), 3)
     start = module.read()
     for round in range(ROUNDS):
         models = [start.parameters + 0.01 * factor * (1 + torch.randn(200)) for factor in factors]

@@ -43,7 +43,7 @@ def get_concentration_warning(updates: Tensor, aggregator: str = "bounded_mean")
     ("aggregator", "options", "count"),
     [
         ("bounded_mean", {}, 1),
-        (None, {}, 1),
+        ("arc | caf", {}, 1),
         ("bounded_mean", {"per_layer": True}, 1),
         ("auto", {}, 0),
         ("trimmed_mean", {}, 0),

@@ -477,8 +477,8 @@ def test_a_node_that_returns_under_a_new_id_is_named_once(caplog: pytest.LogCapt
 
 
 @pytest.mark.medium
-def test_a_client_keeps_its_drift_unless_its_run_began_without_one() -> None:
+def test_a_client_keeps_its_drift_also_if_its_run_began_without_one() -> None:
     nodes = make_gossip_grid("auto")
     _store_state(nodes.contexts[100], {"sender_evidence": ByNode()})
     run_gossip(GossipStrategy("complete", NODES), nodes)
-    assert ["drift_origin" in _load_state(nodes.contexts[node]) for node in (100, 101)] == [False, True]
+    assert ["drift_origin" in _load_state(nodes.contexts[node]) for node in (100, 101)] == [True, True]

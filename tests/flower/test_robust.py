@@ -312,7 +312,7 @@ def test_the_summary_logs_the_settings_of_both_strategies(caplog) -> None:
 
 
 def test_the_state_of_an_aggregator_is_passed_to_its_next_call() -> None:
-    robust = Robust(FedAvg(), "bucketing(s=2) | median")
+    robust = Robust(FedAvg(), "bucketing(s=2) | median", f=1)
     run_strategy(robust, make_grid(), 3)
     assert robust.state["round"] == 3
 

@@ -39,8 +39,11 @@ def test_the_run_config_goes_before_the_programs_own_options() -> None:
 
 
 def test_without_an_aggregator_it_is_the_default() -> None:
-    assert str(Robust.from_run_config(FedAvg(), {"f": 2}).operator) == "arc(f=2) | caf(f=2)"
-    assert str(Robust.from_run_config(FedAvg(), {"f": 2, "aggregator": ""}).operator) == "arc(f=2) | caf(f=2)"
+    assert str(Robust.from_run_config(FedAvg(), {"f": 2}).operator) == "adaptive_mean(f=2, stretch=false)"
+    assert (
+        str(Robust.from_run_config(FedAvg(), {"f": 2, "aggregator": ""}).operator)
+        == "adaptive_mean(f=2, stretch=false)"
+    )
     assert str(Robust.from_run_config(FedAvg(), {"f": 0}).operator) == "mean"
 
 
@@ -75,7 +78,7 @@ def test_a_fraction_means_auto_unless_f_is_a_number() -> None:
         ({"aggregator": "momentum | krum", "f": 1, "per-layer": True}, "layerwise cannot keep the state"),
         ({"aggregator": "monitored_mean", "f": 1, "per-layer": True}, "layerwise cannot keep the state"),
         ({"aggregator": "krum", "f": 1, "per-layer": 1}, r"per-layer.*got 1"),
-        ({"aggregator": "median", "exclude-after": 2}, "exclude_after needs f"),
+        ({"aggregator": "mean", "exclude-after": 2}, "exclude_after needs f"),
     ],
 )
 def test_an_invalid_run_config_is_refused_at_construction(config, expected_text) -> None:

@@ -349,7 +349,7 @@ def test_settings_are_read_as_flower_reads_them(tmp_path: Path) -> None:
         (["tried-app", "--run-config", "nothing.toml"], "--run-config must be"),
         (["nowhere"], "No such file"),
         (["tried-app", "--aggregator", "krumm"], "did you mean krum"),
-        (["tried-app", "--clients", "4"], r"screened_mean.*needs 5.*got 4.*--clients 5"),
+        (["tried-app", "--clients", "4"], r"adaptive_mean.*needs 5.*got 4.*--clients 5"),
         (["tried-app", "--f", "0"], "--f"),
     ],
 )

@@ -24,6 +24,7 @@ SIZES = [20000, 600, 100, 40]
 
 def make_federation(sizes: Any = SIZES, **sections: Any) -> Federation:
     settings = {"nodes": {"count": 4, "sizes": sizes}, "data": {"name": "synthetic"}, "model": {"name": "softmax"}}
+    settings["aggregation"] = {"f": 0}
     config = parse_config(
         {name: settings.get(name, {}) | sections.get(name, {}) for name in settings | sections}, "the file"
     )

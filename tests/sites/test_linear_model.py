@@ -30,14 +30,15 @@ from tests.tiers import weekly_case
 pytestmark = pytest.mark.medium
 
 
+@pytest.mark.parametrize(("options", "max_rounds"), [(("--set", "aggregation.f=0"), 80), ((), 120)])
 @pytest.mark.parametrize("kind", LABEL_GENERATORS)
-def test_it_is_the_pooled_fit_and_its_coefficients_give_its_predictions(tmp_path, kind):
+def test_it_is_the_pooled_fit_and_its_coefficients_give_its_predictions(tmp_path, kind, options, max_rounds):
     split = load_split(parse_config(write_table_and_config(tmp_path, kind), "file"))
-    result = json.loads(invoke_run(tmp_path, "--json").stdout)
+    result = json.loads(invoke_run(tmp_path, "--json", *options).stdout)
     model = load_model(tmp_path / "model.safetensors")
     x, y, scores = split.train_x.double().numpy(), split.train_y.numpy(), model.module(split.test_x).detach()
     assert set(np.unique(x[:, 3:])) == {0, 1}
-    assert result["rounds"] < 80
+    assert result["rounds"] < max_rounds
     assert not result["unfinished"]
     if kind == "regression":
         np.testing.assert_allclose(scores[:, 0], Ridge().fit(x, y).predict(split.test_x.double()), atol=2e-3)

@@ -27,7 +27,7 @@ def run_rounds_and_make_verdict(server, factors, rounds=12, noise=1.0):
 def test_more_opponents_than_f_are_all_suspect(n, f, faulty):
     verdict = run_rounds_and_make_verdict(byzflow.RobustServer(f=f), [-1] * faulty + [1] * (n - faulty))
     assert set(verdict.suspects) == {f"node {k}" for k in range(faulty)}
-    assert f'"auto" and f={faulty}' in verdict.lines()[0]
+    assert f'RobustServer("auto", f={faulty})' in verdict.lines()[0]
 
 
 @pytest.mark.parametrize("rule", ["auto", "trimmed_mean"])

@@ -29,7 +29,14 @@ def run_rounds_and_make_verdict(server, factors=None, rounds=6):
 
 
 @pytest.mark.parametrize(
-    ("rule", "f", "remedy"), [("auto", 1, "f=2 or more"), ("mean", 0, '"auto"'), ("auto", 2, ""), ("median", None, "")]
+    ("rule", "f", "remedy"),
+    [
+        ("screened_mean", 1, "f=2 or more"),
+        ("auto", 1, ""),
+        ("mean", 0, '"auto"'),
+        ("auto", 2, ""),
+        ("median", None, ""),
+    ],
 )
 def test_more_suspects_than_f_begin_the_verdict(rule, f, remedy, caplog, tmp_path):
     verdict = run_rounds_and_make_verdict(

@@ -11,6 +11,7 @@ from byzflow.aggregation.choice import DEFAULT_FRACTION, count_fifth
 from byzflow.aggregation.participation import MIN_ASKED, count_required_participants, find_min_sample_size
 from byzflow.aggregation.tolerance import Tolerance
 from byzflow.errors import SpecError, TooFewClients
+from byzflow.operators import Operator
 from byzflow.registry.auto import can_omit_f
 from byzflow_flower.robust.privacy import find_noisy_wrappers
 from byzflow_flower.robust.waiting import Sampling
@@ -18,7 +19,7 @@ from byzflow_flower.robust.waiting import Sampling
 USUAL_SIMULATION_NODES = 10
 
 
-def check_omitted_f(aggregator: object, strategy: object, has_validation: bool, has_validators: bool) -> None:
+def check_omitted_f(aggregator: str | Operator, strategy: object, has_validation: bool, has_validators: bool) -> None:
     """Raise SpecError if `Robust` would choose f, but that does harm in this run."""
     is_named_rule = can_omit_f(aggregator, has_validation=False)
     if has_validators and is_named_rule:
