@@ -132,7 +132,7 @@ def train_federation(options, topology="star"):
 
 
 def _make_config(options):
-    settings = {"nodes.count": COUNT, "federation.rounds": ROUNDS, "data.train": 300, "training.lr": 0.1}
+    settings = {"nodes.count": COUNT, "federation.rounds": ROUNDS, "data.train": 300, "data.features": 30}
     return make_config(settings | {f"aggregation.{key}": value for key, value in options.items()})
 
 
@@ -197,7 +197,9 @@ def train_gossip_training(options):
 def _fit(batch_size, **options):
     module = Module()
     with warnings.catch_warnings(action="ignore"):
-        trainer = pl.Trainer(**QUIET_OPTIONS | {"accelerator": "cpu", "max_steps": ROUNDS, "max_epochs": -1} | options)
+        trainer = pl.Trainer(
+            **QUIET_OPTIONS | {"accelerator": "cpu", "max_steps": 2 * ROUNDS, "max_epochs": -1} | options
+        )
         trainer.fit(module, DataLoader(torch.arange(COUNT), batch_size))
     return measure_progress(module.w)
 

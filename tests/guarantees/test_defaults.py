@@ -28,16 +28,18 @@ ENTRY_POINTS = {
     "GossipTraining": hosts.train_gossip_training,
     "VirtualWorkers": hosts.train_virtual_workers,
 }
+WITH_SOCKETS = ("GossipPeer", "byzflow node")
+ENTRIES = [pytest.param(entry, marks=[pytest.mark.medium] if entry in WITH_SOCKETS else []) for entry in ENTRY_POINTS]
 MIN_PROGRESS = 0.7
 
 
 @pytest.mark.parametrize("omission", OMISSIONS)
-@pytest.mark.parametrize("entry", ENTRY_POINTS)
+@pytest.mark.parametrize("entry", ENTRIES)
 def test_a_reversing_participant_is_withstood(entry, omission):
     assert ENTRY_POINTS[entry](OMISSIONS[omission]) > MIN_PROGRESS
 
 
-@pytest.mark.parametrize("entry", ENTRY_POINTS)
+@pytest.mark.parametrize("entry", ENTRIES)
 def test_f_of_zero_is_the_plain_mean_and_learns_nothing(entry):
     assert ENTRY_POINTS[entry]({"f": 0}) < 0.1
 
