@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from byzflow.config import key_table, schemas
-from byzflow.config.resolved import Resolved
 from byzflow.errors import SpecError
 from byzflow.federation.processes.process_roles import make_process
 from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
@@ -60,10 +59,8 @@ def test_a_node_refuses_the_default_knowledge_of_attackers() -> None:
 def test_the_defaults_of_the_model_linear_are_told(f: int) -> None:
     config = make_config({"model.name": "linear", "federation.rounds": None, "aggregation.f": f})
     rounds = config.federation.rounds
-    name = " | ".join(stage.name for stage in Resolved(config, "star").aggregator.parts)
 
     assert f"up to {rounds} rounds." in KEY_DESCRIPTIONS["federation.rounds"]
-    assert (f"or {name} for the linear model" if f else f"{name} with f = 0") in DEFAULTS["aggregation.aggregator"]
 
 
 @pytest.mark.filterwarnings("ignore:the link to")

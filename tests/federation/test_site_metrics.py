@@ -141,6 +141,7 @@ def test_a_server_without_test_data_has_the_metrics_of_its_sites():
 
 def test_a_run_shows_each_site_by_name_in_its_summary_and_page(tmp_path):
     (tmp_path / "run.toml").write_text(
+        "aggregation.f = 0\n"
         "federation.rounds = 2\nnodes.count = 3\nnodes.addresses.1.name = '<b>south'\ndata.own_test = 0.25\n"
         f"data.name = '{__name__}:load_honest_site'\nmetrics.file = '{tmp_path / 'rounds.jsonl'}'"
     )

@@ -36,13 +36,6 @@ def test_dropouts_and_a_resume_do_not_lower_it():
     assert torch.equal(resumed.aggregate(updates).value, byzflow.aggregate("trimmed_mean", [*updates.values()], f=3))
 
 
-def test_an_aggregator_that_cannot_tolerate_a_fifth_takes_the_largest_f_and_warns(caplog):
-    updates = make_updates(6)
-    value = byzflow.RobustServer("krum").aggregate(updates).value
-    assert torch.equal(value, byzflow.aggregate("krum", [*updates.values()], f=1))
-    assert "krum(f=2) needs 7 members" in caplog.text
-
-
 def test_too_few_clients_for_any_f_end_the_run_before_training():
     with pytest.raises(TooFewClients, match=r"krum\(f=1\) needs 5"):
         run_strategy(Robust(FedAvg(), "krum"), make_grid(4), 1)

@@ -35,7 +35,7 @@ def reply_with_reversed_update(message, arrays, metrics):
     return make_reply(message, {name: 2 * sent[name] - values for name, values in arrays.items()}, metrics)
 
 
-@pytest.mark.parametrize("rule", ["bounded_mean", None, "median"])
+@pytest.mark.parametrize("rule", ["bounded_mean", "arc | caf", "median"])
 def test_the_log_the_metrics_the_object_and_the_file_agree(rule, tmp_path, caplog):
     robust = Robust(FedAvg(), rule, f=3, audit_file=tmp_path / "audit.log")
     assert byzflow.make_verdict(robust) is None
@@ -193,7 +193,7 @@ def test_the_sample_has_the_coordinates_of_the_updates(dtypes, rows):
 
 
 def test_more_suspects_than_f_are_logged_at_once_and_begin_the_verdict(tmp_path, caplog):
-    robust = Robust(FedAvg(), "auto", f=1, audit_file=tmp_path / "audit.jsonl")
+    robust = Robust(FedAvg(), "screened_mean", f=1, audit_file=tmp_path / "audit.jsonl")
     run_strategy(robust, make_grid(9, {0: make_client(reply_with_far_model), 1: make_client(reply_with_far_model)}), 5)
     assert caplog.text.count("round 3: 2 suspects took part") == 1
     assert '"auto" and f=2' in byzflow.make_verdict(robust).lines()[0]

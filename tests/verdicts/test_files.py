@@ -28,7 +28,7 @@ def make_audit_json_line(round, nodes=3, **fields):
 
 def test_a_run_its_resumption_and_its_file_have_one_verdict(tmp_path):
     (tmp_path / "run.toml").write_text(
-        "federation.rounds = 6\nnodes = {count = 5, byzantine = 1}\n"
+        "aggregation.aggregator = 'arc | caf'\nfederation.rounds = 6\nnodes = {count = 5, byzantine = 1}\n"
         "data = {name = 'synthetic', train = 200, test = 50}\n"
         f"attack.name = 'ipm'\nmetrics.file = '{tmp_path / 'r.jsonl'}'\nfederation.checkpoint = '{tmp_path / 'c'}'"
     )
