@@ -123,6 +123,12 @@ def test_no_marker_enters_the_model_of_simulated_sites(tmp_path: Path, people: i
     assert find_private_markers(describe_simulated_data(tmp_path, *SITES_BY_FILE).to_json()) == []
 
 
+@pytest.mark.parametrize("people", [1, 4])
+def test_a_site_of_few_patients_shares_no_unlisted_category(tmp_path: Path, people: int) -> None:
+    claim = make_site_claim(write_site_csv(tmp_path / "a.csv", 80, patient_id=lambda row: f"P{row * people // 80}"))
+    assert (get_categories(claim), claim.label.classes) == ({}, ("no", "yes"))
+
+
 def test_residents_with_many_rows_stop_a_site_and_a_simulation_warns(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
