@@ -80,8 +80,14 @@ class AdaptiveMean(ScreenedMean):
         statistics_norms: Tensor | None = None,
         model_norm: float = 0.0,
         neutral_votes: int = 0,
+        are_partial: bool = False,
     ) -> ClippedSum:
         """Return the sum."""
+        if are_partial:  # the shared arrays of the last round have shown its f
+            rule = replace(self, f=max(self.f, min(state.raised_f or 0, (arrays.n - 1) // 2)))
+            state.raised_f = None
+            state.latest_stretch = None
+            return rule._average_own_arrays(arrays, state, sample_weights, declared_sizes, trusted)
         shares = self._compute_shares(arrays, sample_weights, declared_sizes, absent_size, trusted)
         examples = choose_examples(shares, reported_examples)
         is_trusted = np.zeros(arrays.n, bool) if shares.is_trusted is None else shares.is_trusted

@@ -20,13 +20,13 @@ from byzflow_aggregators.auto.array_limits import (
     MAX_NORM_RATIO,
     TINY,
     clip_sample,
-    compute_array_limits,
     find_abnormal_shapes,
     limit_ratios,
     list_array_keys,
 )
 from byzflow_aggregators.auto.drift import add_to_drift, compute_drift_factors
 from byzflow_aggregators.auto.exclusion import COLUMNS, Mask, find_reference
+from byzflow_aggregators.auto.own_arrays import OwnClipping, clip_own_arrays
 from byzflow_aggregators.auto.states import ScreeningState
 from byzflow_aggregators.clamped_mean import FADING_NORM_RATIO, compute_absent_share, compute_shares, estimate_work
 
@@ -105,6 +105,10 @@ class ScreenedMean(ScreenedMixing):
     With `damp_drift=true`, an update also loses weight if it follows the sum of the earlier results far more than the
     others do, as under Min-Max, ALIE or PoisonedFL. An attacker that knows this test evades it.
 
+    With `own_arrays=true`, the heads, experts or prototypes that few sites train are learned if more than 2f sites have
+    such arrays. All that a site owns of one family is then clipped as one array, and B below is the largest such change
+    of an honest site so far. A Flower server passes `are_partial` for arrays that only some clients send.
+
     In each array and each of the three norms, let B be the largest honest value. The result is at most 1.5 B, of which
     f attackers contribute at most 1.5 B f / (n - f). Proof: an (f + 1)-th largest value is at most B. This also holds
     if all excluded clients are honest, because their norms still count in step 1.
@@ -128,6 +132,8 @@ class ScreenedMean(ScreenedMixing):
     sample_seed = shared_state()
     drift_values = shared_state()
     drift_arrays = shared_state()
+    family_members = shared_state()
+    array_claims = sender_state(vector=True)
     f: int = faults()
     readmission: float = param(
         "share of the others' mean cosine that an excluded client must reach to return; with 0, it only must stop "
@@ -138,6 +144,7 @@ class ScreenedMean(ScreenedMixing):
         kw_only=True,
     )
     damp_drift: bool = param("whether to damp updates that keep following the earlier results", False, kw_only=True)
+    own_arrays: bool = param("whether to learn the heads or prototypes of single sites", False, kw_only=True)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         note = f"no kappa; unweighted, each array's norm is at most {MAX_NORM_RATIO:g} times the largest honest one"
@@ -156,8 +163,11 @@ class ScreenedMean(ScreenedMixing):
         declared_sizes: Tensor | None = None,
         absent_size: float = 0.0,
         trusted: Tensor | None = None,
+        are_partial: bool = False,
     ) -> ClippedSum:
         """Return the sum."""
+        if are_partial:
+            return self._average_own_arrays(arrays, state, sample_weights, declared_sizes, trusted)
         shares = self._compute_shares(arrays, sample_weights, declared_sizes, absent_size, trusted)
         screening = self._screen_updates(arrays, state, shares)
         factors = limit_outliers(screening, self.f, shares.is_trusted)
@@ -168,6 +178,27 @@ class ScreenedMean(ScreenedMixing):
 
     def explain_exclusion(self, state: ScreeningState[float]) -> Exclusion | None:
         return exclusion.explain_entry(state.sender_evidence)
+
+    def _average_own_arrays(
+        self,
+        arrays: ArrayPasses,
+        state: ScreeningState[Floats],
+        claims: Tensor | None,
+        sizes: Tensor | None,
+        trusted: Tensor | None,
+    ) -> ClippedSum:
+        """Return the mean of each own array over its owners, and zero for all other arrays. It judges nobody."""
+        votes, _ = compute_shares(self, arrays.n, claims, sizes)
+        is_trusted = np.zeros(arrays.n, bool) if trusted is None else trusted.numpy() > 0
+        usual = OwnClipping.from_norms(arrays.norms, self.f, is_trusted)
+        scales, limits, is_own = clip_own_arrays(arrays, arrays.norms, usual, self.f, is_trusted, state)
+        evidence = exclusion.resize_table(state.sender_evidence, COLUMNS)
+        is_counted = is_own & (evidence[:, exclusion.EXCLUDED_ROUNDS] == 0)
+        is_counted |= is_trusted & (arrays.norms.l2 > 0) & is_own.any(1, keepdims=True)
+        shares = votes * is_counted
+        shares /= np.maximum(shares.sum(1, keepdims=True), TINY)
+        limits = np.where(is_trusted, np.inf, shares * limits)
+        return ClippedSum(shares * np.where(is_trusted, 1, scales), limits, np.ones(arrays.n))
 
     def _compute_shares(
         self, arrays: ArrayPasses, claims: Tensor | None, sizes: Tensor | None, absent: float, trusted: Tensor | None
@@ -199,8 +230,12 @@ class ScreenedMean(ScreenedMixing):
         elif not isinstance(state.sample_seed, int) or state.sample_seed < 0:
             raise ExtraError(f"{self}: sample_seed must be an int >= 0, got {state.sample_seed!r:.80}")
         generator = np.random.default_rng(state.sample_seed)
-        scales, limits = compute_array_limits(norms, self.f, is_trusted)
-        scales /= shares.work
+        own = usual = OwnClipping.from_norms(norms, self.f, is_trusted)
+        if self.own_arrays:
+            own = clip_own_arrays(arrays, norms, usual, self.f, is_trusted, state)
+        clipping = shares.exempt_trusted(own.scales / shares.work, own.limits)
+        limits = usual.limits
+        scales = usual.scales / shares.work  # an array that one site trains says nothing about its direction
 
         indices, positions = choose_sample(arrays.sizes * (limits[:, 0] > 0), generator)
         sample = clip_sample(arrays.pick_values(indices, positions), indices, scales, limits[:, :1])
@@ -212,13 +247,13 @@ class ScreenedMean(ScreenedMixing):
         evidence = state.sender_evidence = exclusion.resize_table(state.sender_evidence, COLUMNS + len(indices))
         agreements, coordinates = _compare_directions(evidence[:, COLUMNS:], sample, self.f, generator)
         agreements += shares.allowances
-        causes = find_abnormal_shapes(norms, self.f, is_trusted)
+        causes = find_abnormal_shapes(ArrayNorms(*(values * ~own.is_own for values in norms)), self.f, is_trusted)
         if is_trusted is not None:
             agreements[is_trusted] = 1
             causes[is_trusted] = exclusion.Shape.NORMAL
             evidence[is_trusted, :COLUMNS] = 0
         is_excluded = exclusion.add_round(evidence, agreements, causes, coordinates, self.f, self.readmission)
-        return Screening(*shares.exempt_trusted(scales, limits), sample, agreements, is_excluded, drift_sample)
+        return Screening(*clipping, sample, agreements, is_excluded, drift_sample)
 
 
 def _sample_for_drift(

@@ -10,7 +10,12 @@ BySender = TypeVar("BySender")
 """`Floats` for the n senders of a round, and `float` for the one sender of `explain_exclusion`."""
 
 
-class ScreeningState(Protocol[BySender]):
+class OwnerState(Protocol):
+    family_members: Floats | None  # a row for each array of a personal family
+    array_claims: Floats  # on those arrays, (n, members)
+
+
+class ScreeningState(OwnerState, Protocol[BySender]):
     sender_evidence: Floats
     recent_damping: BySender  # the share of its weight that the drift test has removed
     sample_seed: int | None

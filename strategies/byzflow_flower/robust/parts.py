@@ -3,12 +3,13 @@
 Clients may send different parts of the model, such as the layers that they train. Each array is then aggregated over
 the clients that sent it, and each withstands f malicious ones. If the aggregator needs more clients, the others vote
 for no change. An aggregator that judges whole models by the server's loss runs once, and a missing array is unchanged.
+The heads or prototypes of single clients show only beside each other, so they are aggregated first, together.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from random import SystemRandom
 from typing import Any
 
@@ -30,8 +31,12 @@ from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.replies import Reply
 
+Senders = tuple[int, ...]
+"""The indices of the replies that hold a part."""
 SERVER = "server"
 """The argument of aggregators for the server's own update."""
+FAMILY_MEMBERS = "family_members"
+OWNER_STATE = FAMILY_MEMBERS, "array_claims"
 SAMPLED_SPANS = 64  # the distances in a large model are estimated from so many spans
 SPAN_WIDTH = 1 << 11  # coordinates
 
@@ -48,45 +53,93 @@ def aggregate_parts(
     if not replies:
         raise RowsError("no reply can be used")
     operator = runner.operator
-    missing = participants.max_sampled - len(replies)
-    sizes = participants.list_declared_sizes([reply.node_id for reply in replies])
     parts = group_weights_by_senders(origin, replies)
     models = [reply.arrays for reply in replies]
+    everyone = tuple(range(len(replies)))
     if operator.needs_server_loss:  # or a client could have a part to itself, where it is the majority
-        parts = {tuple(range(len(replies))): [name for names in parts.values() for name in names]}
+        parts = {everyone: [name for names in parts.values() for name in names]}
         models = [{**origin.arrays, **arrays} for arrays in models]
-    results: dict[tuple[int, ...], Aggregation] = {}
+    sizes = participants.list_declared_sizes([reply.node_id for reply in replies])
+    aggregator = _PartAggregator(runner, origin, models, participants.max_sampled - len(replies), sizes)
+    own_parts, extras = aggregator.average_own_arrays(parts, extras)
+    learned = {name for _, result in own_parts for name in result.value}
+    results: list[tuple[Senders, Aggregation]] = []
     failures: list[RowsError] = []
     for indices, names in parts.items():
-        rows = origin.view_updates([models[index] for index in indices], names)
-        part_extras = select_extras_with_votes(operator, extras, indices, len(replies))
-        if SERVER in part_extras:
-            part_extras[SERVER] = {name: part_extras[SERVER][name] for name in names}
-        absent = missing + len(replies) - len(indices)  # the number of clients that did not send this part
-        declared = None
-        if sizes is not None:  # those of the senders come first
-            others = sorted(set(range(len(replies) + missing)) - set(indices))
-            declared = [sizes[index] for index in [*indices, *others]]
+        remaining = [name for name in names if name not in learned]
+        if not remaining:
+            continue
         try:
-            result = runner.aggregate_rows(rows, absent, extras=part_extras, sizes=declared)
+            results.append((indices, aggregator.aggregate_part(indices, remaining, extras)))
         except RowsError as error:  # this part stays unchanged: its only sender must not stop the others
             failures.append(error)
-            continue
-        if runner.needs_audit and result.distances is None:
-            result = replace(result, distances=_estimate_distances(rows, result.value))
-        results[indices] = result
-    if not results:
+    if not results and not own_parts:
         raise failures[0]
-    if len(parts) == 1 and len(indices) == len(replies):  # the usual case: all clients sent the same arrays
-        return result
+    if list(parts) == [everyone]:  # the usual case: all clients sent the same arrays
+        return results[0][1]
     faulty = set()
     if failures:
         faulty = {index for index, reply in enumerate(replies) if origin.describe_non_finite_update(reply.arrays)}
-    joined = _join_parts(results, len(replies), faulty)
+    joined = _join_parts(results + own_parts, len(replies), faulty)
     if not get_sender_state(operator):
         return joined
-    most = max(results, key=len)  # the part with the most senders gives the state
-    return replace(joined, state=expand_state(operator, results[most].state, most, len(replies), extras))
+    most, result = max(results or own_parts, key=lambda part: len(part[0]))  # this part gives the state
+    return replace(joined, state=expand_state(operator, result.state, most, len(replies), extras))
+
+
+@dataclass(frozen=True)
+class _PartAggregator:
+    """The models of a round, and the number of missing ones. Declared `sizes` cover both."""
+
+    runner: RoundRunner
+    origin: SentModel
+    models: Sequence[Mapping[str, NDArray[Any]]]
+    missing: int
+    sizes: Sequence[float] | None
+
+    def aggregate_part(self, indices: Senders, names: list[str], extras: State) -> Aggregation:
+        runner = self.runner
+        n = len(self.models)
+        rows = self.origin.view_updates([self.models[index] for index in indices], names)
+        part_extras = select_extras_with_votes(runner.operator, extras, indices, n)
+        if SERVER in part_extras:
+            part_extras[SERVER] = {name: part_extras[SERVER][name] for name in names}
+        absent = self.missing + n - len(indices)  # the number of clients that did not send this part
+        declared = None
+        if self.sizes is not None:  # those of the senders come first
+            others = sorted(set(range(n + self.missing)) - set(indices))
+            declared = [self.sizes[index] for index in [*indices, *others]]
+        result = runner.aggregate_rows(rows, absent, extras=part_extras, sizes=declared)
+        if runner.needs_audit and result.distances is None:
+            result = replace(result, distances=_estimate_distances(rows, result.value))
+        return result
+
+    def average_own_arrays(
+        self, parts: Mapping[Senders, list[str]], extras: State
+    ) -> tuple[list[tuple[Senders, Aggregation]], State]:
+        """Return the part of the arrays that clients own, if there is one, and the extras with their claims."""
+        everyone = tuple(range(len(self.models)))
+        max_senders = min(2 * self.runner.f, len(everyone) - 1)  # beside f owners, f attackers may send an array
+        rare = [name for indices, names in parts.items() if len(indices) <= max_senders for name in names]
+        if not rare or not getattr(self.runner.operator.parts[-1], "own_arrays", False):
+            return [], extras
+        start = self.origin.arrays
+        completed = replace(self, models=[{**start, **model} for model in self.models])
+        try:
+            result = completed.aggregate_part(everyone, rare, {**extras, "are_partial": True})
+        except RowsError:  # each of their parts then reports its fault
+            return [], extras
+        if FAMILY_MEMBERS not in result.state:
+            return [], extras
+        extras = {**extras, **{name: result.state[name] for name in OWNER_STATE}}
+        learned = {}
+        for name, change in result.value.items():
+            # An array that has converged needs no votes either.
+            if change.any() or all(np.array_equal(model[name], start[name]) for model in completed.models):
+                learned[name] = change
+        if not learned:
+            return [], extras
+        return [(everyone, replace(result, value=learned, frozen=()))], extras
 
 
 def _estimate_distances(rows: Shifted, value: Any) -> Tensor:
@@ -119,8 +172,8 @@ def group_weights_by_senders(sent: SentModel, replies: Sequence[Reply]) -> dict[
     return parts
 
 
-def _join_parts(results: Mapping[tuple[int, ...], Aggregation], n: int, faulty: Collection[int]) -> Aggregation:
-    """Return one aggregation of n replies from those of its parts, which are keyed by the indices of their senders.
+def _join_parts(results: Sequence[tuple[Senders, Aggregation]], n: int, faulty: Collection[int]) -> Aggregation:
+    """Return one aggregation of n replies from those of its parts.
 
     Weights are means over all coordinates. Distances are scaled as if each client had sent all parts. `faulty` are the
     indices of further replies that count as rejected.
@@ -128,7 +181,7 @@ def _join_parts(results: Mapping[tuple[int, ...], Aggregation], n: int, faulty: 
     update: dict[str, NDArray[Any]] = {}
     weights, squares, sent_coordinates = (torch.zeros(n, dtype=torch.float64, device="cpu") for _ in range(3))
     rejected = set(faulty)
-    for indices, result in results.items():
+    for indices, result in results:
         size = sum(values.size for values in result.value.values())
         update |= result.value
         rows = list(indices)
@@ -150,7 +203,7 @@ def _join_parts(results: Mapping[tuple[int, ...], Aggregation], n: int, faulty: 
         weights=mean_weights,
         distances=distances,
         rejected=tuple(sorted(rejected)),
-        votes=max(part.votes for part in results.values()),
-        frozen=tuple(array for rows, part in results.items() for array in renumber_frozen(part.frozen, rows)),
-        dropped=tuple(stage for rows, part in results.items() for stage in renumber_frozen(part.dropped, rows)),
+        votes=max(part.votes for _, part in results),
+        frozen=tuple(array for rows, part in results for array in renumber_frozen(part.frozen, rows)),
+        dropped=tuple(stage for rows, part in results for stage in renumber_frozen(part.dropped, rows)),
     )

@@ -1,0 +1,267 @@
+"""A server learns the heads of single sites, and an attacker cannot use that to rewrite other arrays."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from collections.abc import Iterable, Mapping
+
+import numpy as np
+import pytest
+import torch
+
+import byzflow
+
+BODY = "body.weight"
+HEAD_SHAPE = 4, 16
+
+
+class Sites:
+    """Each site moves the body and some other arrays halfway to a target. An attacker has another target."""
+
+    def __init__(self, shapes: Mapping[str, tuple[int, ...]], validates=False, is_named=True, **options) -> None:
+        self.random = np.random.default_rng(0)
+        self.first = {name: self.random.normal(size=shape) for name, shape in {BODY: (16, 32), **shapes}.items()}
+        self.target = {name: self.random.normal(size=array.shape) for name, array in self.first.items()}
+        self.model = dict(self.first)
+        self.is_named = is_named
+        self.server = byzflow.RobustServer(server_loss=self.compute_loss if validates else None, **options)
+
+    def compute_loss(self, model) -> float:
+        return float(sum(np.square(model[name] - target).sum() for name, target in self.target.items()))
+
+    def train(self, names: Iterable[str], attacked: Iterable[str] = ()) -> dict[str, np.ndarray]:
+        model = dict(self.model)
+        for name in BODY, *names:
+            noise = 0.05 * self.random.normal(size=model[name].shape)
+            model[name] = (model[name] + self.target[name] + noise) / 2
+        return model | {name: model[name] + 0.1 for name in attacked}
+
+    def run_round(self, models) -> None:
+        if self.is_named:
+            self.model = self.server.aggregate(models, start=self.model).value
+        else:
+            lists = {node: list(model.values()) for node, model in models.items()}
+            arrays = self.server.aggregate(lists, start=list(self.model.values())).value
+            self.model = dict(zip(self.model, arrays, strict=True))
+
+    def train_heads(self, heads, rounds, nodes=None, attacks=None) -> None:
+        """`nodes` has the site of each node id, and `attacks` a node's own arrays and those that it attacks."""
+        nodes = dict(enumerate(range(len(heads)))) if nodes is None else nodes
+        for _ in range(rounds):
+            models = {node: None if site is None else self.train([heads[site]]) for node, site in nodes.items()}
+            self.run_round(models | {node: self.train(*arrays) for node, arrays in (attacks or {}).items()})
+
+    def measure_error(self, name: str) -> float:
+        """Return the share of the distance to the target that is left."""
+        return np.linalg.norm(self.model[name] - self.target[name]) / np.linalg.norm(
+            self.first[name] - self.target[name]
+        )
+
+
+def make_heads(count: int, pattern: str = "heads.{}.weight") -> list[str]:
+    return [pattern.format(site) for site in range(count)]
+
+
+def make_sites(heads: Iterable[str], **options) -> Sites:
+    return Sites(dict.fromkeys(heads, HEAD_SHAPE), **options)
+
+
+@pytest.mark.parametrize("options", [{}, {"f": 1}, {"validates": True}, {"validates": True, "f": 1}], ids=str)
+def test_heads_move_as_in_the_plain_mean(options):
+    heads = make_heads(5)
+    robust, plain = make_sites(heads, **options), make_sites(heads, aggregator="mean")
+    for sites in robust, plain:
+        sites.train_heads(heads, 8)
+    for head in heads:
+        assert robust.measure_error(head) == pytest.approx(plain.measure_error(head), abs=0.05)
+        assert plain.measure_error(head) < 0.5
+
+
+@pytest.mark.parametrize("name", ["adaptive_mean", "screened_mean"])
+def test_a_named_rule_learns_them_only_with_its_parameter(name):
+    heads = make_heads(5)
+    sites = make_sites(heads, aggregator=name, f=1)
+    sites.train_heads(heads, 2)
+    assert [sites.measure_error(head) for head in heads] == [1] * 5
+
+
+@pytest.mark.parametrize(
+    ("heads", "classes", "is_named"),
+    [
+        (make_heads(5, "head{}.weight"), (2, 2, 2, 2, 10), True),
+        (make_heads(5, "class{}"), (4, 4, 4, 4, 4), True),
+        (["heads.boston.w", "heads.new_york.w", "heads.rome.w", "heads.oslo.w", "heads.lima.w"], (3, 4, 5, 6, 7), True),
+        (["cat_head.w", "dog_head.w", "sea_lion_head.w", "cow_head.w", "ant_head.w"], (3, 4, 5, 6, 7), True),
+        (make_heads(5), (2, 3, 4, 5, 10), False),
+        (make_heads(5), (10, 10, 10, 10, 2), False),
+    ],
+)
+def test_heads_of_other_names_and_sizes_are_learned(heads, classes, is_named):
+    sites = Sites({head: (count, 16) for head, count in zip(heads, classes, strict=True)}, is_named=is_named)
+    sites.train_heads(heads, 8)
+    assert max(map(sites.measure_error, heads)) < 0.8
+
+
+def test_validation_data_need_no_reply_from_each_site():
+    heads = make_heads(5)
+    sites = make_sites(heads, validates=True)
+    sites.train_heads(heads, 6, {0: 0, 1: 1, 2: 2, 3: 3, 4: None})
+    assert max(map(sites.measure_error, heads[:4])) < 0.6
+
+
+@pytest.mark.parametrize("validates", [False, True])
+def test_sampled_sites_learn_their_heads_also_under_new_ids(validates):
+    heads = make_heads(10)
+    sites = make_sites(heads, validates=validates)
+    for number in range(8):
+        sampled = [(5 * number + offset) % 10 for offset in range(5)]
+        sites.train_heads(heads, 1, {100 * number + site: site for site in sampled})
+    assert max(map(sites.measure_error, heads)) < 0.75
+
+
+def test_a_site_that_joins_converged_ones_learns_at_their_first_pace():
+    heads = make_heads(5)
+    sites = make_sites(heads, f=1)
+    sites.train_heads(heads[:4], 30)
+    sites.target[BODY] += 1  # so that the update is no outlier
+    sites.train_heads(heads, 2)
+    assert sites.measure_error(heads[4]) < 0.85
+
+
+def test_sites_may_turn_to_further_experts_together():
+    experts = make_heads(10)
+    sites = make_sites(experts)
+    sites.train_heads(experts[:5], 2)
+    sites.train_heads(experts[5:], 8)
+    sites.train_heads(experts[1:6], 8)
+    assert max(map(sites.measure_error, experts[1:])) < 0.5
+
+
+def test_a_site_may_begin_its_head_late():
+    heads = make_heads(5)
+    sites = make_sites(heads)
+    sites.train_heads(heads, 2, attacks={4: ([], [])})
+    sites.train_heads(heads, 8)
+    assert sites.measure_error(heads[4]) < 0.5
+
+
+@pytest.mark.parametrize("has_own_head", [True, False])
+@pytest.mark.parametrize("new_ids", [0, 100], ids=["same ids", "after a restart of the others"])
+def test_a_known_sender_cannot_turn_to_the_head_of_an_absent_site(has_own_head, new_ids):
+    heads = make_heads(6)
+    sites = make_sites(heads)
+    own = heads[:1] if has_own_head else []
+    sites.train_heads(heads, 2, attacks={0: (own, [])})
+    sites.server = pickle.loads(pickle.dumps(sites.server))
+    trained = sites.model[heads[5]]
+    sites.train_heads(heads, 3, {new_ids + site: site for site in range(1, 5)}, {0: ([], [heads[5]])})
+    np.testing.assert_array_equal(sites.model[heads[5]], trained)
+
+
+def test_a_site_with_a_head_cannot_turn_to_an_unused_expert():
+    heads = make_heads(6)
+    sites = make_sites(heads)
+    sites.train_heads(heads[:5], 1)
+    sites.train_heads(heads[:5], 3, attacks={0: (heads[:1], heads[5:])})
+    assert sites.measure_error(heads[5]) == 1
+
+
+def test_a_sender_that_claims_more_heads_than_the_others_loses_theirs():
+    heads = make_heads(6)
+    sites = make_sites(heads)
+    attacks = {0: (heads[:1], heads[5:])}
+    sites.train_heads(heads, 2, attacks=attacks)
+    trained = sites.model[heads[5]]
+    sites.train_heads(heads[:5], 3, attacks=attacks)
+    np.testing.assert_array_equal(sites.model[heads[5]], trained)
+
+
+def test_f_attackers_cannot_outvote_the_owner_of_a_head():
+    heads = make_heads(10)
+    attacked, healthy = make_sites(heads, f=2), make_sites(heads, f=2)
+    for sites, victims in (attacked, heads[9:]), (healthy, []):
+        sites.train_heads(heads, 1)
+        sites.train_heads(heads, 1, attacks={node: ([heads[node]], victims) for node in (0, 1)})
+    assert abs(np.mean(attacked.model[heads[9]] - healthy.model[heads[9]])) < 0.002  # each would add 0.01
+
+
+def test_all_that_a_newcomer_takes_moves_no_more_than_one_head():
+    heads = make_heads(20)
+    sites = make_sites(heads)
+    models = {site: sites.train([heads[site]]) for site in range(4)}
+    largest = max(np.linalg.norm(models[site][heads[site]] - sites.first[heads[site]]) for site in range(4))
+    models[4] = sites.train(heads[4:])
+    sites.run_round(models)
+    assert 0 < np.linalg.norm([sites.model[head] - sites.first[head] for head in heads[4:]]) <= 1.5 * largest / 4
+
+
+@pytest.mark.parametrize("validates", [False, True])
+@pytest.mark.parametrize(
+    ("pattern", "frozen", "shape"),
+    [
+        ("model.head{}.weight", "model.fc.weight", HEAD_SHAPE),
+        ("model.head{}.weight", "model.fc1.weight", HEAD_SHAPE),
+        ("model.head{}.weight", "model.head.weight", HEAD_SHAPE),
+        ("model.head_{}.weight", "model.fc_1.weight", HEAD_SHAPE),
+        ("model.{}.weight", "model.fc.weight", HEAD_SHAPE),
+        ("model.{}.weight", "model.9.weight", (16, 32)),
+        ("heads.{}.weight", "encoder.0.weight", HEAD_SHAPE),
+    ],
+)
+def test_a_frozen_layer_beside_the_heads_keeps_its_bits(pattern, frozen, shape, validates):
+    heads = make_heads(5, pattern)
+    sites = Sites(dict.fromkeys(heads, HEAD_SHAPE) | {frozen: shape}, validates=validates)
+    sites.train_heads(heads, 2, attacks={4: ([frozen], [])})  # it even lowers the loss
+    np.testing.assert_array_equal(sites.model[frozen], sites.first[frozen])
+    assert sites.measure_error(heads[0]) < 0.9
+
+
+@pytest.mark.parametrize("classes", [(4, 4, 4, 4), (2, 3, 4, 5)])
+@pytest.mark.parametrize("shape", [(32, 16), (4, 32), (16,)])
+def test_a_frozen_layer_without_a_name_keeps_its_bits(classes, shape):
+    heads = make_heads(4)
+    shapes = {"frozen": shape} | {head: (count, 16) for head, count in zip(heads, classes, strict=True)}
+    sites = Sites(shapes, is_named=False)
+    sites.train_heads(heads, 2, attacks={4: ([], ["frozen"])})
+    np.testing.assert_array_equal(sites.model["frozen"], sites.first["frozen"])
+    assert sites.measure_error(heads[0]) < 0.9
+
+
+@pytest.mark.parametrize("validates", [False, True])
+def test_sites_that_train_to_different_depths_have_no_own_arrays(validates):
+    layers = make_heads(8, "layers.{}.weight")
+    sites = make_sites(layers, validates=validates)
+    for _ in range(3):
+        models = {site: sites.train(layers[-depth:]) for site, depth in enumerate([5, 4, 3, 2, 1, 1, 1, 1])}
+        models |= {8 + attacker: sites.train([layers[attacker], layers[-1]]) for attacker in range(2)}
+        sites.run_round(models | {int(sites.random.integers(8)): None})
+    assert [sites.measure_error(layer) for layer in layers[:2]] == [1, 1]
+
+
+class MultiTaskNet(torch.nn.Module):
+    """The last input is the number of the head."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.body = torch.nn.Linear(4, 8)
+        self.heads = torch.nn.ModuleList(torch.nn.Linear(8, 2) for _ in range(5))
+
+    def forward(self, x):
+        return self.heads[int(x[0, -1])](self.body(x[:, :-1]))
+
+
+def test_a_federation_learns_the_head_of_each_node():
+    first = MultiTaskNet()
+    changes = []
+    for aggregator, f in ("auto", 1), ("mean", 0):
+        nodes = []
+        for site in range(5):
+            x = torch.randn(32, 5, generator=torch.Generator().manual_seed(site))
+            x[:, -1] = site
+            nodes.append(byzflow.LearnerNode(copy.deepcopy(first), (x, (x[:, 0] > 0).long()), lr=0.1))
+        byzflow.Federation(nodes, "star", aggregator, f=f, exchange="updates").train(rounds=3)
+        heads = zip(nodes[0].learner.model.module.heads, first.heads, strict=True)
+        changes.append([(head.weight - start.weight).norm().item() for head, start in heads])
+    assert changes[0][1:] == pytest.approx(changes[1][1:], rel=0.5)
+    assert min(changes[0]) > 0
