@@ -117,9 +117,10 @@ def test_validation_data_find_a_harm_that_the_directions_hide():
         (lambda node, number, name, update: update * (update > 2.5), {}, 1, 0),
         (lambda node, number, name, update: update * (update > 2.5), {"server_loss": lambda model: 1.0}, 0, 0),
         (lambda node, number, name, update: update * (name == "shared"), {}, 0, 0),
-        (lambda node, number, name, update: update * (name in ("shared", str(node))), {}, 0, 1),
+        (lambda node, number, name, update: update * (name in ("shared", str(node))), {}, 0, 0),
+        (lambda node, number, name, update: update * (name == "shared" or name == str(node) == "2"), {}, 0, 1),
     ],
-    ids=["top-k", "top-k with validation", "frozen layers", "personal layers"],
+    ids=["top-k", "top-k with validation", "frozen layers", "own heads", "the head of one site"],
 )
 def test_each_warning_about_the_clipping_is_given_once(caplog, change_update, options, sparse, personal):
     train_five_clients(make_app_changing_updates(change_update), 6, **options)

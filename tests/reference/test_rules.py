@@ -23,7 +23,7 @@ RULES = {
     "screened": ("screened_mean(readmission=0.5)", ScreenedMeanReference, False),
     "validated": ("validated_mean(readmission=0.5, memory=true, harm_tolerance=0.3)", ValidatedMeanReference, True),
     "vetted": ("vetted_mean", VettedMeanReference, True),
-    "auto": ("auto", AutoReferenceWithoutValidation, False),
+    "auto": (ADVISED["fixed f"], AutoReferenceWithoutValidation, False),
     "auto, validated": ("auto", AutoReferenceWithValidation, True),
     "auto, without f": (ADVISED["minority"], AutoReferenceWithoutF, True),
 }
