@@ -46,7 +46,7 @@ def invoke_cli(*arguments: Any) -> str:
     [
         ("star", {}, SERVER_RULE_WITH_F),
         ("star", {"aggregation.f": None, "nodes.byzantine": 1, "attack.name": "sign_flip"}, SERVER_RULE_WITH_F),
-        ("star", {"aggregation.f": None}, "adaptive_mean(f=1)"),
+        ("star", {"aggregation.f": None}, "adaptive_mean(f=1, own_arrays=true)"),
         ("star", {"model.name": "linear"}, "arc(f=1) | bounded_mean(f=1)"),
         ("complete", {}, "screened_gossip(f=1, damp_drift=true)"),
     ],
