@@ -63,7 +63,11 @@ OWN_PRIVATE_NAMES = {
     "byzflow_gossip.screened_gossip": {"_list_sizes", "_sample", "_weigh_models"},  # of Neighbourhood, ClampedGossip
     "byzflow_gossip.adaptive_gossip": {"_get_passes", "_sample", "_screen_models"},  # and of its base class
     "byzflow.topology.named": {"_edges"},
-    "byzflow_aggregators.auto.adaptive_mean": {"_compute_shares", "_screen_updates"},  # of its copy with another f
+    "byzflow_aggregators.auto.adaptive_mean": {  # of its copy with another f
+        "_average_own_arrays",
+        "_compute_shares",
+        "_screen_updates",
+    },
     "byzflow_aggregators.auto.validation": {"_can_write_model"},  # of ArrayPasses
     "byzflow_compat.byzpy.actors": {"_kind", "_methods", "_number", "_owns"},  # of byzflow's ActorRef
     # Methods that users write, and the parts of the adapter's handles and federations
