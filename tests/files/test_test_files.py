@@ -4,8 +4,10 @@ import json
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 from PIL import Image
 
+from byzflow.cli import group
 from byzflow.config import build
 from byzflow.config.build import resolve_config
 from byzflow.config.learners import Learners
@@ -102,6 +104,18 @@ def test_a_test_folder_of_images_is_held_out_but_a_class_is_not(tmp_path, site):
                 Image.new("L", (4, 4), 10 * number + len(name)).save(tmp_path / folder / name / f"{number}.png")
     split = load_file(str(tmp_path), column="folder" if site else "")
     assert (len(split.train_y), len(split.test_y), split.names) == (6, 2, ("forged", "valid"))
+
+
+@pytest.mark.medium
+def test_a_linear_fit_that_fails_on_its_test_files_reports_that_score(tmp_path):
+    for name, sign in (("east", 1), ("east_test", -1), ("west", 1), ("west_test", -1)):
+        columns = {"age": lambda row: row / 2, "outcome": lambda row, sign=sign: sign * (row + row % 9 - 23.5) > 0}
+        write_site_csv(tmp_path / "data" / f"{name}.csv", 40, **columns)
+    file = tmp_path / "run.toml"
+    file.write_text('nodes.count = 2\nmodel.name = "linear"\ndata = {label = "outcome", partition = "column:file"}')
+    result = CliRunner().invoke(group, ["run", str(file), "--json", f"--set=data.name={tmp_path / 'data'}"])
+    assert result.exit_code == 0, result.stderr
+    assert json.loads(result.stdout)["metrics"]["accuracy"] < 0.2
 
 
 def test_more_files_than_nodes_with_data_are_refused(tmp_path):
