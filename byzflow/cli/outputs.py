@@ -51,7 +51,10 @@ def describe_failed_training(config: Config, history: Sequence[RoundReport]) -> 
     """
     from byzflow.federation.round_report import describe_divergence
     from byzflow.federation.runtime.model_writer import DIVERGENCE_STEP
+    from byzflow.learning.linear_solver import LINEAR
 
+    if config.model.name == LINEAR:  # its solver has no learning rate, and checks its own steps
+        return ""
     evidence = describe_divergence(history)
     if not evidence or config.model.file is not None or any(report.byzantine for report in history):
         return ""
