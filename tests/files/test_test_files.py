@@ -109,8 +109,8 @@ def test_a_test_folder_of_images_is_held_out_but_a_class_is_not(tmp_path, site):
 @pytest.mark.medium
 def test_a_linear_fit_that_fails_on_its_test_files_reports_that_score(tmp_path):
     for name, sign in (("east", 1), ("east_test", -1), ("west", 1), ("west_test", -1)):
-        columns = {"age": lambda row: row / 2, "outcome": lambda row, sign=sign: sign * (row + row % 9 - 23.5) > 0}
-        write_site_csv(tmp_path / "data" / f"{name}.csv", 40, **columns)
+        columns = {"age": lambda row: row / 2, "outcome": lambda row, sign=sign: sign * (row - 199.5) > 0}
+        write_site_csv(tmp_path / "data" / f"{name}.csv", 400, **columns)
     file = tmp_path / "run.toml"
     file.write_text('nodes.count = 2\nmodel.name = "linear"\ndata = {label = "outcome", partition = "column:file"}')
     result = CliRunner().invoke(group, ["run", str(file), "--json", f"--set=data.name={tmp_path / 'data'}"])
