@@ -32,10 +32,10 @@ WIDE = 256  # the width of a second model, for the cost alone
 
 
 class Training:
-    """The small GPT on this rank, with AdamW, clipping and `RobustReducer(f=1)`."""
+    """The small GPT on this rank, with AdamW, clipping and `RobustReducer("arc | caf", f=1)`."""
 
     def __init__(self, seed: int, steps: int, overlap: bool = True) -> None:
-        self.model, self.reducer = small_gpt.SmallGPT(seed), RobustReducer(f=1)
+        self.model, self.reducer = small_gpt.SmallGPT(seed), RobustReducer("arc | caf", f=1)
         self.ddp = DistributedDataParallel(self.model, gradient_as_bucket_view=True)
         self.reducer.attach(self.ddp, overlap)
         self.optimizer, self.schedule = small_gpt.make_optimizer(self.model, steps)

@@ -56,7 +56,7 @@ def federated_accuracy(data: Split, sites: Sites, declared: bool, attack: str | 
     if attack is not None:
         nodes[1] = AttackNode(attack)
     sizes = dict(enumerate(map(len, sites))) if declared else None
-    Federation(nodes, f=1, rounds=Rounds(sizes=sizes)).train(rounds)
+    Federation(nodes, "star", "arc | caf", f=1, rounds=Rounds(sizes=sizes)).train(rounds)
     return 100 * float((models[0](data.test_x).argmax(1) == data.test_y).float().mean())
 
 

@@ -189,7 +189,7 @@ async def measure_precisions(names: Sequence[str]) -> list[dict[str, Any]]:
         for name in names:
             dtype, bits = PRECISIONS[name]
             nodes, reports = [Noisy(dtype) for _ in range(STAR_NODES)], Reports(evaluate_every=0, compare_digests=False)
-            federation = Federation(nodes, "star", f=STAR_F, reports=reports, bits=bits)
+            federation = Federation(nodes, "star", "arc | caf", f=STAR_F, reports=reports, bits=bits)
             cases["all nodes in one process", name] = (await stack.enter_async_context(federation)).round
             cases["remote server", name] = make_server_round(nodes, bits)
         seconds: dict[tuple[str, str], list[float]] = {case: [] for case in cases}

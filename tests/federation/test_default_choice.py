@@ -1,5 +1,6 @@
 """What an omitted aggregator or f means in each kind of run, and in one that an earlier release has stored."""
 
+import json
 import pickle
 import shutil
 from pathlib import Path
@@ -18,6 +19,7 @@ from byzflow.config.build import build_federation
 from byzflow.config.deployment import list_earlier_reading
 from byzflow.config.resolved import Resolved
 from byzflow.errors import RowsError, SpecError, TooFewClients
+from byzflow.experiments.plan import read_plan
 from byzflow.federation.runtime.saved_run import load_checkpoint
 from byzflow_flower import Robust
 from tests.federation.linear_learners import make_linear_learners
@@ -161,6 +163,14 @@ def test_a_worker_follows_a_server_that_still_exchanges_gradients():
     assert list_earlier_reading(make_config({}), refusal) == ["federation.exchange=gradients"]
     for values in ({"aggregation.f": 1}, {"federation.exchange": "updates"}):
         assert list_earlier_reading(make_config(values), refusal) == []
+
+
+def test_a_file_of_byzfl_without_attackers_keeps_f_at_zero(tmp_path):
+    benchmark = {"nb_honest_clients": 10, "f": [0, 1]}
+    file = {"benchmark_config": benchmark, "aggregator": [{"name": "TrMean"}], "attack": [{"name": "SignFlipping"}]}
+    (tmp_path / "config.json").write_text(json.dumps(file))
+    runs = read_plan(str(tmp_path / "config.json")).runs
+    assert [Resolved(run.config, "star").aggregator.declared for run in runs] == [0, 1]
 
 
 @pytest.mark.medium
