@@ -2,7 +2,7 @@
 
 import asyncio
 import math
-import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -103,8 +103,8 @@ def test_a_slow_site_sets_no_pace_and_a_liar_no_metric(tmp_path, monkeypatch):
     monkeypatch.setattr(process_roles.NodeProcess, "_wait_for_quorum", wait_for_all_workers)
     server, workers = make_server_and_workers(tmp_path, [Worker, Worker, FalseAccuracyWorker, LateReportingWorker], [])
     workers[3].server = server
-    server._metrics_wait.missed.add_misses([3], time.monotonic(), 1000.0, 1)
-    monkeypatch.setattr(server._metrics_wait.missed, "add_late_answer", lambda site: None)
+    run = replace(server.common, rounds=Rounds(grace=0.01))
+    server._metrics_wait = site_waits.SiteWait(run, 300.0, server._wait_until, StepTimes())
 
     async def run_nodes():
         async with asyncio.timeout(200):

@@ -37,10 +37,10 @@ def test_resumed_peers_end_as_if_they_had_never_stopped(tmp_path: Path) -> None:
     train_resumable_peers(tmp_path / "parts", 6)
     peers, parts = train_resumable_peers(tmp_path / "parts", 8)
     assert parts == whole
-    assert [(report.round, [*report.suspects]) for report in peers[0].history] == [(6, [4]), (7, [4])]
+    assert [(report.round, [*report.suspects]) for report in peers[0].history[6:]] == [(6, [4]), (7, [4])]
     peers, again = train_resumable_peers(tmp_path / "parts", 8)
     assert again == whole
-    assert not peers[0].history
+    assert peers[0].done == len(peers[0].history) == 8
 
 
 @pytest.mark.slow
@@ -50,7 +50,7 @@ def test_peers_that_stopped_in_different_rounds_go_on(tmp_path: Path) -> None:
         file = tmp_path / f"node-{id}" / "federation.safetensors"
         shutil.copy(f"{file}.previous", file)
     peers, _ = train_resumable_peers(tmp_path, 6)
-    assert [len(peer.history) for peer in peers.values()] == [3, 3, 3, 2, 2]
+    assert [len(peer.history) - peer.done for peer in peers.values()] == [3, 3, 3, 2, 2]
 
     shutil.copy(tmp_path / "node-0" / "federation.safetensors", tmp_path / "node-1")
     keys = {"federation.topology": "full", "federation.checkpoint": str(tmp_path), "federation.resume": True}
@@ -93,7 +93,7 @@ def test_an_asynchronous_peer_keeps_its_model_and_its_exclusions(tmp_path: Path)
             await paced.start_peers([3], resume=True)
             assert torch.equal(paced.nodes[3].get_parameters(), model)
             await paced.step_peers(3)
-            (report,) = paced.peers[3].history
+            (report,) = paced.peers[3].history[8:]
             assert (report.round, [*report.suspects], report.weights.get(4, 0)) == (8, [4], 0)
 
     asyncio.run(main())
@@ -120,8 +120,8 @@ def test_a_synchronous_peer_keeps_its_exclusions_when_it_jumps(tmp_path: Path) -
             await paced.start_peers([3], resume=True, waits_for_step=False)
             assert [*paced.peers[3]._aggregator.list_exclusions(range(5))] == [4]
             paced.stop_pacing()
-            await wait_until(lambda: len(paced.peers[3].history) > 1)
-            for report in paced.peers[3].history[:2]:
+            await wait_until(lambda: len(paced.peers[3].history) > 9)
+            for report in paced.peers[3].history[8:10]:
                 assert report.round > 8
                 assert ([*report.suspects], report.weights.get(4, 0)) == ([4], 0)
 

@@ -297,6 +297,7 @@ def test_a_process_that_delays_its_messages_makes_the_rounds_of_seven_others_a_t
         "rounds": 10**6,
         "patience": 300.0,
         "deadline": 3.0,
+        "grace": 0.05,
         "program": f"{__name__}:gossip_with_delaying_peer",
     }
     metrics = {"every": 10**6, "file": str(tmp_path / "rounds.jsonl")}
@@ -322,8 +323,9 @@ def test_a_process_that_delays_its_messages_makes_the_rounds_of_seven_others_a_t
 
 
 @pytest.mark.slow
-def test_a_delaying_peer_does_not_hold_up_seven_others() -> None:
+def test_with_grace_a_delaying_peer_does_not_hold_up_seven_others() -> None:
     federation_keys = {"rounds": 12, "deadline": DEADLINE_S, "program": f"{__name__}:gossip_with_delaying_peer"}
+    federation_keys["grace"] = DEADLINE_S / 10
     peers = make_peers(make_gossip_settings(honest=8, federation=federation_keys, metrics={"every": 100}))
 
     async def main() -> None:

@@ -98,13 +98,11 @@ def test_a_killed_worker_a_silent_one_and_a_killed_server_do_not_end_the_run(tmp
         assert [worker.wait(300) for worker in workers[:2]] == [0, 0]
     all_rounds = read_metrics_lines(metrics)
     numbers = [report["round"] for report in all_rounds]
-    missing = {*range(len(earlier_rounds) + 30)} - {*numbers}
-    assert missing <= {len(earlier_rounds)}  # it may have been in the checkpoint, but not yet in the metrics
-    assert sorted(numbers) == numbers
-    saved_rounds = len(earlier_rounds) + len(missing)
-    assert f"resumed from {checkpoint_folder / 'federation.safetensors'}: {saved_rounds} rounds are done" in output
+    assert numbers == list(range(len(earlier_rounds) + 30))
+    done = len(earlier_rounds)  # one more may have been in the checkpoint, but not yet in the metrics
+    assert re.search(rf"resumed from .*federation\.safetensors: ({done}|{done + 1}) rounds are done", output)
     assert {0, 1} <= set(all_rounds[-1]["connected"])
-    assert all(len(report["digests"]) == 1 for report in all_rounds)
+    assert all(len(report["digests"]) == 1 for report in all_rounds if report["round"] != done)
 
 
 @pytest.mark.medium
@@ -226,7 +224,7 @@ def test_a_server_that_finds_all_rounds_done_tells_its_workers(tmp_path: Path) -
     settings = make_star_settings(free_port(), federation={"rounds": 2, "checkpoint": str(tmp_path), "resume": True})
     first, _ = asyncio.run(run_star(settings))
     second, outcomes = asyncio.run(run_star(settings))
-    assert len(second.history) == 0
+    assert second.done == len(second.history) == 2
     assert {outcome.digest for outcome in outcomes} == {first.model.digest()}
     assert {outcome.rounds for outcome in outcomes} == {2}
 

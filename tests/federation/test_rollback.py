@@ -59,8 +59,10 @@ def test_going_back_without_a_worker_equals_a_run_that_lost_it(tmp_path, monkeyp
     server, digests = run_server_and_workers(saved | rollback_keys | {"federation.exclude_nodes": [2]})
     assert (tmp_path / "model-abandoned-2-to-6.safetensors").read_bytes() == old_model
     assert (tmp_path / "model.safetensors").read_bytes() != old_model
-    assert [report.abandoned for report in server.history] == [(2, 6), (), (), (), ()]
-    assert {(report.missing, report.set_aside, *report.weights) for report in server.history} == {((), (2,), 0, 1, 3)}
+    assert [report.abandoned for report in server.history] == [(), (2, 6), (), (), (), ()]
+    assert {(report.missing, report.set_aside, *report.weights) for report in server.history[1:]} == {
+        ((), (2,), 0, 1, 3)
+    }
     assert re.search(r"2 to 6.*Excluded: node 2 .*2 to 6", byzflow.make_verdict(server.history).training["recovered"])
 
     lost = {"federation.checkpoint": str(tmp_path / "lost"), "federation.resume": True}

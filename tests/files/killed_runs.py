@@ -14,6 +14,7 @@ import traceback
 from pathlib import Path
 
 import numpy as np
+import pytest
 import torch
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
@@ -95,10 +96,9 @@ def run_server():
 def run_command():
     sys.argv = ["byzflow", "run", "../run.toml", "--resume", "--json"]
     sys.argv += ["--set", "federation.checkpoint=kept", "--set", "model.file=model.safetensors"]
-    try:
+    with pytest.raises(SystemExit) as end:
         main()
-    except SystemExit as end:
-        assert not end.code
+    assert not end.value.code
     summary = json.loads(Path("../stdout").read_text())
     return hash_tensors(load_file("model.safetensors")), summary.pop("verdict"), summary | {"seconds_per_round": 0}
 

@@ -20,7 +20,7 @@ def format_site_losses(result):
 
 
 @pytest.mark.medium
-def test_a_run_prints_the_results_of_the_kept_round_or_names_the_other_round(tmp_path):
+def test_a_run_prints_the_results_of_the_kept_round_also_after_a_resume(tmp_path):
     model = {"name": "softmax", "file": str(tmp_path / "model.safetensors"), "keep": "best"}
     write_table_and_config(tmp_path, "two classes", model=model, federation={"rounds": 3}, metrics={"score": "auc"})
     saved = ("--set", f"federation.checkpoint={tmp_path / 'saved'}")
@@ -34,9 +34,7 @@ def test_a_run_prints_the_results_of_the_kept_round_or_names_the_other_round(tmp
         == format_site_losses(best)
         != format_site_losses(last)
     )
-    assert parse_printed_site_losses(resumed, "the sites in round 3:") == format_site_losses(
-        last
-    )  # a checkpoint has no sites
+    assert parse_printed_site_losses(resumed, "the sites in round 2:") == format_site_losses(best)
     for output in (lines, resumed):
         assert f"the model's file has round 2: {format_metrics(best['metrics'])}" in output
     assert best["kept"] is None

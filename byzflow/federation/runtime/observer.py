@@ -14,14 +14,16 @@ from byzflow.common.name_lists import join_names
 from byzflow.errors import FederationError, InvalidRun
 from byzflow.federation.clusters import Grouping
 from byzflow.federation.round_report import RoundReport, has_failed_with_all_vectors, is_divergence
-from byzflow.federation.rounds.node_context import NodeEvent, has_method
+from byzflow.federation.rounds.node_context import NodeEvent, call_node, has_method
 from byzflow.federation.runtime.lifecycle import RunState
 from byzflow.federation.runtime.members import Member
+from byzflow.federation.runtime.trained_arrays import combine_buffers
 from byzflow.learning.learner import Learner
 from byzflow.peers.network.messages import NodeId
 
 log = getLogger("byzflow")
 BRIEF_METHOD = "evaluate_briefly"
+BUFFERS_METHOD = "evaluate_with_buffers"
 # Under attack, a rule such as fltrust may find no result in a single round.
 MAX_FAILED_FIRST_ROUNDS = 3
 MISSING_ADVICE = "a longer deadline or more nodes help"
@@ -41,6 +43,8 @@ class Observer:
         """The names of the nodes whose own metrics the reports get."""
         self.brief = False
         """Whether to save time: nodes then use `evaluate_briefly` if they have it, and sites are not evaluated."""
+        self.scores_saved_model = False
+        """Whether nodes evaluate with the buffers that a star's file gets, in place of their own."""
         self.pending_events: dict[int, list[NodeEvent]] = {}
         self._late: dict[int, set[NodeId]] = {}
         self._repeats = LogBackoff()
@@ -72,7 +76,7 @@ class Observer:
         alive = [member for member in self._state.members.values() if member.is_present]
         finished = [member for member in alive if self._state.barrier.current_round.get(member.id, number + 1) > number]
         due = bool(self.every) and self._should_evaluate(number)
-        metrics = await self._collect_metrics(finished, number) if due else {}
+        metrics = await self._collect_metrics(finished, number, node_events) if due else {}
         sites = await self._collect_site_metrics(finished, number) if due and self.site_names and not self.brief else {}
         digests = await self.group_by_digest(number, finished) if self._compares_digests else {}
         supervisor = self._state.supervisor
@@ -155,21 +159,37 @@ class Observer:
                 groups[digest] = (*groups.get(digest, ()), member.id)
         return groups
 
-    async def _collect_metrics(self, alive: Sequence[Member], number: int) -> dict[str, float]:
+    async def _collect_metrics(
+        self, alive: Sequence[Member], number: int, events: Sequence[NodeEvent]
+    ) -> dict[str, float]:
         """Return the median of each metric over the honest nodes that evaluate."""
         evaluators = [m for m in alive if not m.byzantine and {"eval", "test"} & set(m.role.split("-"))]
-        requests = (
-            self._state.supervisor.call_method(
-                m, BRIEF_METHOD if self.brief and has_method(m.node, BRIEF_METHOD) else "evaluate", number
-            )
-            for m in evaluators
-            if has_method(m.node, "evaluate")
-        )
+        buffers = await self._fetch_saved_buffers(evaluators, number, events) if self.scores_saved_model else {}
+        requests = (self._evaluate(m, number, buffers) for m in evaluators if has_method(m.node, "evaluate"))
         series: dict[str, list[float]] = {}
         for answer in await asyncio.gather(*requests):
             for name, value in _extract_metrics(answer).items():
                 series.setdefault(name, []).append(value)
         return {name: compute_metric_median(name, values) for name, values in series.items()}
+
+    async def _fetch_saved_buffers(
+        self, evaluators: Sequence[Member], number: int, events: Sequence[NodeEvent]
+    ) -> Mapping[str, Any]:
+        member = next((member for member in evaluators if has_method(member.node, BUFFERS_METHOD)), None)
+        if member is None:
+            return {}
+        arrays = await self._state.supervisor.call_method(member, "trained", number)
+        missing = {node for event in events if event.outcome for node in event.outcome.missing}
+        return await combine_buffers(self._state, member, arrays or {}, number, missing)
+
+    async def _evaluate(self, member: Member, number: int, buffers: Mapping[str, Any]) -> Any:
+        supervisor, limit = self._state.supervisor, self._state.policy.call_timeout
+        if buffers and has_method(member.node, BUFFERS_METHOD):
+            return await supervisor.call_until_answered(
+                member, lambda node: call_node(node, BUFFERS_METHOD, buffers, limit=limit), number
+            )
+        method = BRIEF_METHOD if self.brief and has_method(member.node, BRIEF_METHOD) else "evaluate"
+        return await supervisor.call_method(member, method, number)
 
     async def _collect_site_metrics(self, alive: Sequence[Member], number: int) -> dict[NodeId, dict[str, float]]:
         honest = (member for member in alive if not member.byzantine)
