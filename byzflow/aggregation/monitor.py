@@ -26,9 +26,6 @@ MIN_COORDINATES = 200
 MAX_DENSITY = 0.25
 # Only coordinates that anybody changes count, so frozen layers make no update sparse.
 MAX_SHARED_DENSITY = 0.7
-# With fewer coordinates, noise can look like a drift.
-MIN_MODEL_COORDINATES = 16
-MAX_MODEL_STEP = 0.2
 SPARSE = (
     "the updates are sparse, as with top-k compression or large embeddings, so they are hard to compare, and an "
     "attacker may stay unnoticed. "
@@ -110,22 +107,6 @@ class Monitor:
         due = {name: nodes for name, nodes in frozen.items() if self._frozen_rounds[name] == MIN_COMPARED_ROUNDS}
         frozen_warnings = _describe_frozen(operator, f, due, aggregate, host) if due else ()
         return [*new.values(), *frozen_warnings]
-
-
-def resemble_models(sample: NDArray[Any], centres: Sequence[NDArray[Any]]) -> bool:
-    """Return whether the inputs are models. `centres` are the medians of three rounds, with this one last.
-
-    Models lie near the last result, and drift on. Updates that agree so well shrink, or only vary by noise.
-    """
-    if len(centres) < 3 or sample.shape[1] < MIN_MODEL_COORDINATES:
-        return False
-    first, second, third = centres
-    with np.errstate(all="ignore"):
-        distance = np.median(np.linalg.norm(sample - second, axis=1))
-        is_near = distance < MAX_MODEL_STEP * np.linalg.norm(second)
-        step = third - second
-        is_shrinking = (step * second).sum() < -0.5 * np.linalg.norm(step) * np.linalg.norm(second)
-        return bool(is_near and not is_shrinking and (step * (second - first)).sum() > 0)
 
 
 def count_identical(sample: NDArray[Any]) -> int:

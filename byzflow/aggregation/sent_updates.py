@@ -127,7 +127,7 @@ class SentUpdates(RoundUpdates):
         return [] if smallest is None else [float(self._declared_sizes.get(node, smallest)) for node in senders]
 
     def aggregate(self, extras: dict[str, Any]) -> Aggregation:
-        if not self.senders or not self._weight_names:
+        if not self.has_rows:
             raise RowsError(NOTHING_USABLE)
         runner = self._runner
         absent = [node for node in self._expected if node not in self.accepted]
@@ -163,6 +163,13 @@ class SentUpdates(RoundUpdates):
             return arrays[SINGLE]
         return restore_containers(self.template, arrays)
 
+    def unpack_update(self, packed: Mapping[str, Any]) -> Any:
+        """Return a result of `pack_update`, with the types of the accepted updates if there are any."""
+        arrays = packed["arrays"]
+        if not self.models:
+            return _build_container(packed["kind"], arrays)
+        return self.restore_form({name: _convert_array(arrays[name], model) for name, model in self.models[0].items()})
+
     def reject(self, node: Any, reason: str) -> None:
         self.accepted.pop(node, None)
         self.rejected[node] = sanitize_line(reason or "its numbers are too large", MAX_REASON_CHARS)
@@ -177,10 +184,21 @@ class SentUpdates(RoundUpdates):
         reasons = [f"; from {node}: {reason}" for node, reason in self.rejected.items()]
         return sanitize_line(f"no update can be used{reasons[0] if reasons else ''}")
 
+    def read_weights(self, update: Any) -> Rows:
+        return Rows.of([self._select_weights(_read_update(update))])
+
+    @property
+    def has_rows(self) -> bool:
+        return bool(self.senders and self._weight_names)
+
+    @cached_property
+    def rows(self) -> Rows:
+        """The weights of the accepted updates, as they were sent."""
+        return Rows.of(list(map(self._select_weights, self.models)))
+
     @cached_property
     def _rows(self) -> Rows | Shifted:
-        rows = Rows.of(list(map(self._select_weights, self.models)))
-        return Shifted(rows, self._select_weights(self.origin)) if self.origin else rows
+        return Shifted(self.rows, self._select_weights(self.origin)) if self.origin else self.rows
 
     def _select_weights(self, arrays: Mapping[Any, Leaf]) -> Arrays:
         return {name: arrays[name] for name in self._weight_names if name in arrays}
@@ -264,6 +282,12 @@ def describe_form(update: Any) -> list[Any]:
     return [kind, [[*_describe_type(item), list(item[1].shape)] for item in _read_update(update).items()]]
 
 
+def pack_update(update: Any) -> dict[str, Any]:
+    """Return a copy of an update that a checkpoint can hold."""
+    arrays = {name: copy_array(array) for name, array in _read_update(update).items()}
+    return {"kind": describe_form(update)[0], "arrays": arrays}
+
+
 def make_zeros_of_form(kind: str, forms: Sequence[Any]) -> Any:
     arrays: Arrays = {}
     for name, dtype, device, shape in forms:
@@ -271,6 +295,10 @@ def make_zeros_of_form(kind: str, forms: Sequence[Any]) -> Any:
             arrays[name] = torch.zeros(shape, dtype=getattr(torch, dtype.removeprefix("torch.")), device=device)
         else:
             arrays[name] = np.zeros(shape, dtype)
+    return _build_container(kind, arrays)
+
+
+def _build_container(kind: str, arrays: Arrays) -> Any:
     if kind == SINGLE:
         return arrays[SINGLE]
     return list(arrays.values()) if kind == "list" else arrays

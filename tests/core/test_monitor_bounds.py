@@ -57,22 +57,6 @@ def test_senders_count_as_compared_after_three_rounds(rounds, is_compared):
     assert standings.is_compared == (suspects.list_suspects(evidence) is not None) == is_compared
 
 
-@pytest.mark.parametrize(
-    ("size", "distance", "steps", "are_models"),
-    [
-        (16, 0.99, (1, 1), True),
-        (15, 0.99, (1, 1), False),
-        (16, 1, (1, 1), False),
-        (16, 0.99, (1, -1), False),
-        (16, 0.99, (-1, -1), False),
-    ],
-)
-def test_updates_resemble_models_if_they_lie_near_a_centre_that_moves_on(size, distance, steps, are_models):
-    centre = np.full(size, 5.0)
-    centres = [centre - steps[0], centre, centre + steps[1]]
-    assert monitor.resemble_models(np.full((3, size), 5.0 + distance), centres) == are_models
-
-
 @pytest.mark.parametrize(("copies", "senders", "count"), [(2, 4, 2), (2, 5, 0), (1, 2, 0)])
 def test_half_of_the_updates_count_as_identical(copies, senders, count):
     sample = np.array([[1.0, 2 + max(row - copies + 1, 0)] for row in range(senders)])

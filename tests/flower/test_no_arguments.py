@@ -57,7 +57,7 @@ def test_two_clients_are_refused():
 
 
 def test_a_resumed_server_keeps_its_f_for_fewer_senders(caplog):
-    updates = dict(enumerate(1 + 0.1 * torch.randn(11, 40, generator=torch.Generator().manual_seed(0))))
+    updates = dict(enumerate(1 + 0.5 * torch.randn(11, 40, generator=torch.Generator().manual_seed(0))))
     servers = byzflow.RobustServer(), byzflow.RobustServer("adaptive_mean", f=3)
     for server in servers:
         server.aggregate(updates)
