@@ -21,6 +21,7 @@ from byzflow.config.resolved import Resolved
 from byzflow.errors import RowsError, SpecError, TooFewClients
 from byzflow.experiments.plan import read_plan
 from byzflow.federation.runtime.saved_run import load_checkpoint
+from byzflow.registry.auto import ADVISED
 from byzflow_flower import Robust
 from tests.federation.linear_learners import make_linear_learners
 from tests.federation.loopback_nodes import make_config, make_deployment
@@ -28,6 +29,10 @@ from tests.flower.federation import make_grid, run_strategy
 from tests.released.future_release import patch_auto_rule
 
 STORED = Path(__file__).parents[1] / "data" / "inputs" / "default_runs_0.15"
+
+
+def format_rule(kind, f):
+    return str(byzflow.parse(ADVISED[kind], f))
 
 
 def invoke(*arguments):
@@ -40,10 +45,10 @@ def invoke(*arguments):
     ("graph", "values", "expected"),
     [
         ("star", {"nodes.count": 2}, "mean"),
-        ("star", {"nodes.count": 3}, "adaptive_mean(f=1)"),
-        ("star", {"nodes.count": 11}, "adaptive_mean(f=3)"),
-        ("star", {"nodes.count": 20, "federation.fraction": 0.25}, "adaptive_mean(f=2)"),
-        ("star", {"nodes.count": 11, "nodes.byzantine": 1}, "adaptive_mean(f=1, stretch=false)"),
+        ("star", {"nodes.count": 3}, format_rule("fifth", 1)),
+        ("star", {"nodes.count": 11}, format_rule("fifth", 3)),
+        ("star", {"nodes.count": 20, "federation.fraction": 0.25}, format_rule("fifth", 2)),
+        ("star", {"nodes.count": 11, "nodes.byzantine": 1}, format_rule("server", 1)),
         ("star", {"nodes.count": 11, "aggregation.aggregator": "median"}, "median(f=3)"),
         ("star", {"nodes.count": 11, "aggregation.aggregator": "nnm(f=1) | median"}, "nnm(f=1) | median(f=1)"),
         ("star", {"nodes.count": 11, "data.server_share": 0.1}, "vetted_mean(f=5"),
@@ -71,6 +76,21 @@ def test_a_deployed_ring_needs_f():
     with pytest.raises(SpecError, match=r"aggregation: .*4 neighbours.*got 2"):
         make_deployment(make_config(ring))
     assert str(make_deployment(make_config(ring | {"aggregation.f": 0})).operator) == "mean"
+
+
+@pytest.mark.parametrize(
+    ("values", "deadline", "start_wait"),
+    [
+        ({}, 200, 200),
+        ({"federation.topology": "complete"}, 100, 100),
+        ({"federation.deadline": 5.0}, 5, 200),
+        ({"aggregation.f": 1}, 10, 0),
+        ({"federation.quorum": 3}, 10, 0),
+    ],
+)
+def test_a_default_f_costs_no_slow_site_its_place(values, deadline, start_wait):
+    deployment = make_deployment(make_config({"federation.deadline": None} | values))
+    assert (deployment.run.rounds.deadline, deployment.start_wait) == (deadline, start_wait)
 
 
 @pytest.mark.parametrize("spec", ["auto", "auto(f=1)", "direction_filter | auto"])
@@ -140,7 +160,7 @@ def test_a_pickled_server_takes_todays_rule_and_keeps_its_exclusions(monkeypatch
         stored = pickle.dumps(server)
     with caplog.at_level("INFO", "byzflow"):
         loaded = pickle.loads(pickle.dumps(pickle.loads(stored)))
-    assert caplog.text.count("continues with adaptive_mean(f=1, stretch=false)") == 1
+    assert caplog.text.count(f"continues with {format_rule('server', 1)}") == 1
     assert list(loaded.aggregate(make_updates()).excluded) == [0]
 
 
@@ -151,11 +171,15 @@ def test_a_run_of_0_15_without_aggregation_keeps_its_model_and_exchange(tmp_path
     for further_rounds, done in ((0, 3), (1, 4), (1, 5)):
         federation = build_federation(config.load(tmp_path / "run.toml", ["federation.resume=true"]), "star")
         history = federation.train(further_rounds)
-        assert (federation.aggregator, federation.exchange, len(history)) == ("adaptive_mean(f=1)", "gradients", done)
+        assert (federation.aggregator, federation.exchange, len(history)) == (
+            format_rule("fifth", 1),
+            "gradients",
+            done,
+        )
         if not further_rounds:
             assert torch.equal(federation[0].get_parameters(), stored["nodes"][0]["vector"])
             caplog.clear()
-    assert caplog.text.count("used mean, and continues with adaptive_mean(f=1)") == 1
+    assert caplog.text.count("used mean, and continues with adaptive_mean(f=1") == 1
 
 
 def test_a_worker_follows_a_server_that_still_exchanges_gradients():

@@ -213,7 +213,8 @@ def test_a_loss_that_is_no_number_is_null_in_json(config_file: str) -> None:
 def test_check_runs_nothing(config_file: str) -> None:
     result = invoke_run(config_file, "--check")
     assert result.stdout == (
-        "star: 5 nodes, 1 Byzantine (sign_flip); adaptive_mean(f=1, stretch=false); mlp on synthetic, iid; 3 rounds\n"
+        "star: 5 nodes, 1 Byzantine (sign_flip); adaptive_mean(f=1, own_arrays=true, stretch=false); "
+        "mlp on synthetic, iid; 3 rounds\n"
     )
     assert json.loads(invoke_run(config_file, "--check", "--json").stdout)["nodes"]["count"] == 5
     changes = ("federation.topology=ring", "nodes.byzantine=2", "federation.churn=0.3", "federation.loss=0.2")

@@ -39,10 +39,12 @@ def test_the_run_config_goes_before_the_programs_own_options() -> None:
 
 
 def test_without_an_aggregator_it_is_the_default() -> None:
-    assert str(Robust.from_run_config(FedAvg(), {"f": 2}).operator) == "adaptive_mean(f=2, stretch=false)"
+    assert (
+        str(Robust.from_run_config(FedAvg(), {"f": 2}).operator) == "adaptive_mean(f=2, own_arrays=true, stretch=false)"
+    )
     assert (
         str(Robust.from_run_config(FedAvg(), {"f": 2, "aggregator": ""}).operator)
-        == "adaptive_mean(f=2, stretch=false)"
+        == "adaptive_mean(f=2, own_arrays=true, stretch=false)"
     )
     assert str(Robust.from_run_config(FedAvg(), {"f": 0}).operator) == "mean"
 

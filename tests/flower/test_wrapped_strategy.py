@@ -43,7 +43,7 @@ def test_attributes_are_forwarded_to_the_wrapped_strategy() -> None:
     assert inner.fraction_train == 0.5
     with pytest.raises(AttributeError, match="no attribute 'set_save_pth'"):
         robust.set_save_pth("there")
-    assert repr(robust) == "Robust(SavingFedAvg, 'adaptive_mean(f=1, stretch=false)')"
+    assert repr(robust) == "Robust(SavingFedAvg, 'adaptive_mean(f=1, own_arrays=true, stretch=false)')"
     assert copy.copy(robust).save_path == "here"
 
 
