@@ -26,7 +26,7 @@ def flatten_run_settings(run: Any, checkpoint: Any, every: int, audit: bool) -> 
 
 @pytest.mark.parametrize("topology", ["star", "full"])
 def test_each_default_that_differs_in_a_node_is_told(topology: str) -> None:
-    config = make_config(UNSET_KEYS | {"federation.topology": topology})
+    config = make_config(UNSET_KEYS | {"aggregation.f": 1, "federation.topology": topology})
     federation, deployment = schemas.build_on_topology(config), make_deployment(config)
     observer = federation.observer
     in_run = flatten_run_settings(federation.state.run, federation._checkpoint, observer.every, observer._audit)

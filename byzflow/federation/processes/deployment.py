@@ -57,6 +57,7 @@ class Deployment:
     keep_checkpoints : whether the server keeps earlier checkpoints, for `byzflow rewind`.
     rounds_file : the file of the server's reports, from which that command takes the verdict.
     staleness : for how many further rounds of its receiver a peer's model counts; 0 for synchronous rounds.
+    start_wait : the least number of seconds for which the first round waits for the nodes beyond its quorum.
     """
 
     run: Run
@@ -77,6 +78,7 @@ class Deployment:
     keep_checkpoints: bool = field(default=False, kw_only=True)
     rounds_file: str | None = field(default=None, kw_only=True)
     staleness: int = field(default=0, kw_only=True)
+    start_wait: float = field(default=0.0, kw_only=True)
 
     def get_node_url(self, node: NodeId) -> str:
         """Return the URL at which others reach a node. Raises FederationError if host or port is not given."""

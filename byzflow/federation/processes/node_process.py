@@ -206,7 +206,8 @@ class NodeProcess(LinkedNode):
                 f"{count_connected()} of {needed} needed nodes came in {patience:g} s; "
                 f"missing: {'; '.join(f'{node} ({reason})' for node, reason in self._explain_missing(others).items())}"
             )
-        await self._wait_until(lambda: count_connected() == len(others) or self._can_join_run(), CONNECT_GRACE_S)
+        grace = max(CONNECT_GRACE_S, self.deployment.start_wait)
+        await self._wait_until(lambda: count_connected() == len(others) or self._can_join_run(), grace)
 
     def _can_join_run(self) -> bool:
         """Return whether the run has begun, and this node needs no quorum to take part."""
