@@ -35,7 +35,7 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".callbacks:EarlyStopping", "_run_early_stopping_check"),
     PrivateNames(".tuner.lr_finder", "_LRCallback"),
     PrivateNames(".loops:_EvaluationLoop", "_combined_loader _data_fetcher _data_source _results setup_data"),
-    PrivateNames(".loops:_EvaluationLoop", "on_run_end on_run_start run"),
+    PrivateNames(".loops:_EvaluationLoop", "_store_dataloader_outputs on_run_end on_run_start run"),
     PrivateNames(".loops:_EvaluationLoop", "_build_kwargs _build_step_args_from_hook_kwargs"),
     PrivateNames(".utilities:CombinedLoader", "_mode flattened limits"),
     PrivateNames(".trainer.connectors.data_connector:_DataLoaderSource", "dataloader"),
@@ -73,9 +73,12 @@ SIGTERM_BROADCAST = "_broadcast_sigterm_tensor"  # older versions have none
 REQUEUE_HANDLER = "_slurm_sigusr_handler_fn"
 FIT_METHOD = "_fit_impl"
 STAGE_METHOD = "_run_stage"
+EVALUATION_END_METHOD = "_store_dataloader_outputs"  # it reduces the metrics of a loader
 KILL_METHOD = "_terminate_all"
 STEPPED_BATCHES_KEY = "_batches_that_stepped"
-UNSAVED_CHECKPOINT_FIELDS = ("_last_checkpoint_saved", "_last_global_step_saved", "_defer_save_until_validation")
+UNSAVED_CHECKPOINT_FIELDS = (  # that a resumed ModelCheckpoint lacks
+    *("_last_checkpoint_saved", "_last_global_step_saved", "_defer_save_until_validation", "current_score"),
+)
 METRIC_SYNC_SWITCHES = ("sync_on_compute", "_to_sync", "dist_sync_on_step")
 
 
@@ -197,6 +200,12 @@ def call_before_optimizer_step(precision_plugin: Any, callback: Callable[[Any], 
 
 def dump_checkpoint(trainer: Any) -> Any:
     return trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
+
+
+def list_hook_owners(trainer: Any, hook: str) -> list[Any]:
+    """Return the callbacks, and then the module, as far as they define a hook."""
+    is_overridden = import_module(f"{find_package(trainer)}.utilities.model_helpers").is_overridden
+    return [owner for owner in (*trainer.callbacks, trainer.lightning_module) if is_overridden(hook, owner)]
 
 
 def get_checkpoint_connector(trainer: Any) -> Any:

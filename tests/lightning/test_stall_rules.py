@@ -2,6 +2,7 @@
 
 import gc
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -22,8 +23,10 @@ from byzflow_lightning.ddp.stalls import judge, member
 from byzflow_lightning.ddp.stalls.last_step import skip_exception_checkpoints
 from byzflow_lightning.ddp.stalls.processes import LocalRanks, identify_process
 from byzflow_lightning.ddp.stalls.reports import Reporter
+from byzflow_lightning.ddp.stalls.signals import SignalProbe
 from byzflow_lightning.ddp.stalls.slow_ranks import WINDOW_BATCHES, SlowRanks, Window, summarize_batches
 from byzflow_lightning.ddp.stalls.stacks import find_missing_ranks, format_stacks, get_running_frame
+from byzflow_lightning.ddp.stalls.state_copy import StateCopy
 from byzflow_lightning.ddp.stalls.store import Post, StoreClient, start_thread
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, simulate_ranks
 from byzflow_lightning.reducer.faults.lasting_error import is_group_error
@@ -236,3 +239,42 @@ def test_two_callbacks_skip_the_checkpoint_of_only_one_error(tmp_path):
         save.assert_not_called()
         callback.on_exception(trainer, None, KeyError())
         save.assert_called_once()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="it forks")
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_the_probe_hears_sigterm_of_this_process_alone():
+    handler = signal.signal(signal.SIGTERM, lambda *_: None)
+    probe = SignalProbe()
+    try:
+        if not (pid := os.fork()):
+            signal.raise_signal(signal.SIGTERM)
+            os._exit(0)
+        os.waitpid(pid, 0)
+        assert not probe.has_sigterm()
+        signal.raise_signal(signal.SIGTERM)
+        assert probe.has_sigterm()
+    finally:
+        probe.close()
+        signal.signal(signal.SIGTERM, handler)
+    assert signal.set_wakeup_fd(-1) == -1
+
+
+def test_a_copy_of_a_state_keeps_its_values_and_ties_and_reuses_its_memory():
+    weights, history, copy = torch.ones(2, 3).T, [np.zeros(1)], StateCopy(torch.device("cpu"))
+    state = {"tied": (weights, weights.detach()), "history": history, "sparse": weights.to_sparse()}
+    assert copy.read() is None
+    addresses = []
+    for value in (2, 3):
+        weights.fill_(value)
+        copy.renew(state, has_trained=True)
+        addresses.append(copy.read(lambda state: state["tied"][0].data_ptr()))
+    weights.zero_()
+    history[0] += 1
+    saved = copy.read()
+    assert addresses[0] == addresses[1]
+    assert saved["tied"][0] is saved["tied"][1]
+    assert saved["tied"][0].equal(torch.full((3, 2), 3.0))
+    assert saved["history"] == [0]
+    assert saved["sparse"].to_dense().all()

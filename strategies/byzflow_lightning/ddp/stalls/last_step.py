@@ -69,11 +69,14 @@ class LastStep:
         self._trainer = trainer
         self.list_unfit_ranks = list_unfit_ranks
         self.paths = [callback.ckpt_path for callback in list_exception_checkpoints(trainer)]
+        for callback in list_exception_checkpoints(trainer):
+            restore_attribute(callback, "on_exception")  # a Tuner's exception has not reached that hook
         self.first_step: int | None = None  # once the Trainer's loops run
         has_sharded_optimizer = any(hasattr(optimizer, "consolidate_state_dict") for optimizer in trainer.optimizers)
         self._is_sharded = has_sharded_optimizer or not isinstance(trainer.strategy.model, DistributedDataParallel)
         self._copy = StateCopy(trainer.strategy.root_device)
         self._point_count = 0
+        self._is_accumulating = False
         self._remembered_step: int | None = None
         self._obstacle = "this run has made no step"  # why the last point is not remembered
         self._loader_states: list[Any] = []  # without a batch that Lightning has read ahead
@@ -105,11 +108,10 @@ class LastStep:
         self._loader_states = []
         if internals.get_prefetched_batches(self._trainer):
             self._loader_states = deepcopy(internals.get_loader_states(self._trainer))
-        progress = self._trainer.fit_loop.epoch_loop.batch_progress.total
-        batches = progress.completed
+        step = self._trainer.global_step
         advance(*args)
-        if progress.completed > batches:  # after its own kind of resume, Lightning may train on no batch
-            self._remember_within_epoch("stepped")
+        self._is_accumulating = self._trainer.global_step == step
+        self._remember_within_epoch("stepped")
 
     def _run_validation(self, end_batch: Method, *args: Any) -> None:
         progress = self._trainer.fit_loop.epoch_loop.val_loop.batch_progress.total
@@ -139,7 +141,7 @@ class LastStep:
 
     def _remember_within_epoch(self, stage: resume.Stage) -> None:
         trainer = self._trainer
-        if trainer.lightning_module.automatic_optimization and internals.is_accumulating(trainer):
+        if self._is_accumulating:  # no checkpoint has gradients
             return
         epoch_metrics = map(strip_step_or_epoch, internals.list_epoch_metrics(trainer))
         if monitored := find_monitored_names(trainer).intersection(epoch_metrics):  # a lost rank takes its part along

@@ -129,10 +129,13 @@ class Resume:
         """Let `on_train_epoch_start` set what no checkpoint has, such as a sampler's epoch. Undo its other changes."""
         trainer = self._trainer
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-        owners = [trainer.fit_loop.epoch_progress, *schedulers, *trainer.callbacks]
+        module = trainer.lightning_module
+        callbacks = [
+            owner for owner in internals.list_hook_owners(trainer, "on_train_epoch_start") if owner is not module
+        ]
+        owners = [trainer.fit_loop.epoch_progress, *schedulers, *callbacks]
         states = [deepcopy(owner.state_dict()) for owner in owners]
         groups = [(group, dict(group)) for optimizer in trainer.optimizers for group in optimizer.param_groups]
-        module = trainer.lightning_module
         tensors = [
             (tensor, tensor.detach().to("cpu", copy=True)) for tensor in (*module.parameters(), *module.buffers())
         ]

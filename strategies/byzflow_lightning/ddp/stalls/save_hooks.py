@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 from copy import copy, deepcopy
-from importlib import import_module
+from functools import partial
 from typing import Any
 
 from torch import Tensor
@@ -26,8 +26,8 @@ class SaveHooks:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        overrides = import_module(f"{internals.find_package(trainer)}.utilities.model_helpers").is_overridden
-        self._owners = [owner for owner in (*trainer.callbacks, trainer.lightning_module) if overrides(HOOK, owner)]
+        self._owners = internals.list_hook_owners(trainer, HOOK)
+        self._functions = [vars(owner).get(HOOK) for owner in self._owners]  # such as those of a LambdaCallback
 
     def dump_without_hooks(self) -> Any:
         with ExitStack() as stack:
@@ -52,7 +52,7 @@ class SaveHooks:
 
     def run(self, checkpoint: dict[str, Any], attributes: list[Attributes]) -> None:
         module = self._trainer.lightning_module
-        for owner, (values, states) in zip(self._owners, attributes, strict=True):
+        for owner, function, (values, states) in zip(self._owners, self._functions, attributes, strict=True):
             stand_in = object.__new__(type(owner))
             vars(stand_in).update(vars(owner))
             for name, value in values.items():
@@ -61,7 +61,8 @@ class SaveHooks:
                 part = vars(stand_in)[name] = deepcopy(vars(owner)[name], {id(self._trainer): self._trainer})
                 part.load_state_dict(state)
             arguments = () if owner is module else (self._trainer, module)
-            getattr(type(owner), HOOK)(stand_in, *arguments, checkpoint)
+            hook = function or partial(getattr(type(owner), HOOK), stand_in)
+            hook(*arguments, checkpoint)
 
 
 def _is_stateful(value: Any) -> bool:

@@ -6,8 +6,10 @@ import os
 import signal
 import socket
 from contextlib import suppress
+from weakref import WeakSet
 
 MAX_SIGNALS = 256  # that are read at once
+_open_probes: WeakSet[SignalProbe] = WeakSet()
 
 
 class SignalProbe:
@@ -21,6 +23,7 @@ class SignalProbe:
         self._earlier: int | None = None
         with suppress(ValueError):
             self._earlier = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
+        _open_probes.add(self)
 
     def has_sigterm(self) -> bool:
         with suppress(OSError):
@@ -31,8 +34,18 @@ class SignalProbe:
         return self._has_sigterm
 
     def close(self) -> None:
+        _open_probes.discard(self)
         if self._earlier is not None:
             with suppress(ValueError, OSError):
                 signal.set_wakeup_fd(self._earlier)
         self._reader.close()
         self._writer.close()
+
+
+def _close_probes() -> None:
+    for probe in list(_open_probes):
+        probe.close()
+
+
+if hasattr(os, "register_at_fork"):  # a pool ends its processes with SIGTERM, which is not meant for this rank
+    os.register_at_fork(after_in_child=_close_probes)

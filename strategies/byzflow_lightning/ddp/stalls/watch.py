@@ -30,7 +30,7 @@ from byzflow_lightning.ddp.hooks import (
 from byzflow_lightning.ddp.loader_workers import is_worker_death
 from byzflow_lightning.ddp.stalls import resume, stacks
 from byzflow_lightning.ddp.stalls.judge import Judge
-from byzflow_lightning.ddp.stalls.last_step import LastStep, skip_exception_checkpoints
+from byzflow_lightning.ddp.stalls.last_step import LastStep, list_exception_checkpoints, skip_exception_checkpoints
 from byzflow_lightning.ddp.stalls.member import Member
 from byzflow_lightning.ddp.stalls.processes import LocalRanks, identify_process
 from byzflow_lightning.ddp.stalls.reports import Reporter
@@ -148,10 +148,13 @@ class StallWatch:
         self._time_inner_method(trainer.strategy, "backward", BACKWARD)
         if trainer.strategy.root_device.type != "cpu":
             disable: Any = torch.compiler.disable
-            self._wrap_method(trainer.fit_loop.epoch_loop.val_loop, "on_run_end", self.timer.run_after_mark)
+            val_loop = trainer.fit_loop.epoch_loop.val_loop
+            self._wrap_method(val_loop, internals.EVALUATION_END_METHOD, self.timer.run_after_mark)
             for layer in trainer.lightning_module.modules():
                 if isinstance(layer, torch.nn.SyncBatchNorm):
                     self._wrap_method(layer, "forward", disable(partial(self._run_synced_layer, layer)))
+        for callback in list_exception_checkpoints(trainer):
+            self._wrap_method(callback, "on_exception", partial(self._stop_before_checkpoint, callback))
         for thread in internals.list_process_observers():
             self._wrap_method(thread, internals.KILL_METHOD, self._delay_kill)
 
@@ -159,6 +162,13 @@ class StallWatch:
         """Wrap a method around its present wrappers."""
         set_attribute(owner, name, partial(wrapper, getattr(owner, name)))
         self._wrapped.append((owner, name))
+
+    def _stop_before_checkpoint(
+        self, callback: Any, _: Method, trainer: Any, module: Any, error: BaseException
+    ) -> None:
+        """Tell of an error from before the Trainer's loops. Otherwise this rank would wait for the others."""
+        self.stop(error)
+        callback.on_exception(trainer, module, error)
 
     def _run_synced_layer(self, layer: Any, forward: Method, *args: Any, **kwargs: Any) -> Any:
         if not layer.training:  # it does not communicate, and the ranks may have unequal numbers of batches
