@@ -12,27 +12,31 @@ from tests.lightning.ranks import make_environment
 from tests.lightning.stalls import Outcome, run_job
 from tests.namespaces import find_skip_reason, start_hosts
 from tests.preloaded import LIGHTNING, preloaded_python
+from tests.tiers import weekly_case
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="it sends signals")]
 EXAMPLE = str(ROOT / "examples" / "lightning_stalled_rank.py")
 OWN_STORE = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 
 
-def check_restart(outcome, rank):
+def check_restart(outcome, rank, step=25):
     assert outcome.code == 0, outcome.output
-    assert re.findall(r"the training (?:starts|ends) at step (\d+)", outcome.output)[-2:] == ["25", "60"], (
+    assert re.findall(r"the training (?:starts|ends) at step (\d+)", outcome.output)[-2:] == [str(step), "60"], (
         outcome.output
     )
+    assert [file.stem.partition("-")[2] for file in outcome.folder.rglob("*.ckpt")] == ["step=60"], outcome.output
     assert f"because of rank {rank} " in outcome.output
     assert outcome.list_lost_ranks() == [rank]
 
 
-@pytest.mark.parametrize(("flags", "rank"), [pytest.param([], 1, marks=pytest.mark.weekly), (["--kill"], 0)])
-def test_torchrun_resumes_at_the_same_step(flags, rank, tmp_path):
+@pytest.mark.parametrize(
+    ("flags", "rank", "step"), [weekly_case([], 1, 25), weekly_case(["--kill"], 0, 25), (["--validation"], 1, 60)]
+)
+def test_torchrun_resumes_at_the_same_step(flags, rank, step, tmp_path):
     python = preloaded_python(LIGHTNING)
     options = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=3", "--max-restarts=1", "--no-python"]
     command = [python, "-m", "torch.distributed.run", *options, python, EXAMPLE, *flags]
-    check_restart(run_job(command, tmp_path, **OWN_STORE), rank)
+    check_restart(run_job(command, tmp_path, **OWN_STORE), rank, step)
 
 
 @pytest.mark.weekly
