@@ -20,6 +20,7 @@ from functools import cache, wraps
 from pathlib import Path
 
 import lightning.pytorch as pl
+import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, OnExceptionCheckpoint
@@ -36,6 +37,8 @@ from tests.second_device import SIMULATED_DEVICE
 
 RANKS, EPOCHS, BATCHES, ACCUMULATION = 3, 3, 5, 2
 STALL_S = 2
+QUIET = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
+MODULES = (*LIGHTNING, "byzflow_lightning.ddp.callback", "pytest")
 FAULT, RESCUE = Path("fault"), Path("rescue/on_exception.ckpt")
 ERROR_TEXT = "the quota of the metrics folder is used up"
 FIRST_BATCHES = (2, 3, 4)  # by epoch, from which on the fault comes: without a step, with one, and the last batch
@@ -53,10 +56,10 @@ SINGLE_HOOKS = {"on_fit_start": 0, "on_train_start": 0, "on_train_end": EPOCHS} 
 
 @dataclass(frozen=True)
 class Job:
-    """What is trained. `extra` is one of the variants below."""
+    """What is trained. `extra` names a variant of the module or the Trainer."""
 
     tool: str = "RobustDDP"
-    loader: str = "stateful"  # or stream, which has no length, or plain
+    loader: str = "stateful"  # or stream, which has no length; or torch's: plain, or unequal
     extra: str = ""
     device: str = "cpu"
 
@@ -119,6 +122,7 @@ class Classifier(pl.LightningModule):
         layers = [nn.Linear(8, 8), nn.Identity() if job.tool == "RankWatch" else norm(8), nn.Dropout(0.1)]
         self.net = nn.Sequential(*layers, nn.Linear(8, 2))
         self.trained_batches = 0
+        self.automatic_optimization = job.extra != "manual"
         self.register_buffer("started_epochs", torch.tensor(0))
 
     def enter(self, hook):
@@ -158,6 +162,11 @@ class Classifier(pl.LightningModule):
         loss = self.scale * nn.functional.cross_entropy(self.net(batch[0]), batch[1])
         if self.job.extra == "training metric":
             self.log("loss", loss, on_step=False, on_epoch=True, sync_dist=True)
+        if not self.automatic_optimization:
+            self.manual_backward(loss)
+            if index % ACCUMULATION or index == BATCHES - 1:
+                self.optimizers().step()
+                self.optimizers().zero_grad()
         return loss
 
     def on_train_batch_end(self, *_):
@@ -183,6 +192,9 @@ class Classifier(pl.LightningModule):
         return [optimizer], [{"scheduler": plateau, "monitor": "loss"}, {"scheduler": decay, "interval": "step"}]
 
     def train_dataloader(self):
+        if self.job.loader == "unequal":
+            count = BATCHES + 2 * (self.global_rank == 2)
+            return DataLoader([make_batch(index, self.global_rank) for index in range(count)], batch_size=None)
         if self.job.loader != "plain":
             return {"stateful": StatefulLoader, "stream": Stream}[self.job.loader](self)
         parts = zip(*map(make_batch, range(BATCHES * RANKS)), strict=True)
@@ -260,10 +272,11 @@ def train(job, fault):
         watch.identify_process = lambda pid: ""
     module = (Classifier if fault is None else add_fault(fault.hook))(job, fault)
     trainer = pl.Trainer(
-        **choose_hardware(job.device), devices=RANKS, accumulate_grad_batches=ACCUMULATION, logger=False,
+        **choose_hardware(job.device), devices=RANKS, use_distributed_sampler=job.loader != "unequal",
+        accumulate_grad_batches=1 if job.extra == "manual" else ACCUMULATION,
         max_epochs=EPOCHS, max_steps=EPOCHS * 3 if job.extra == "max_steps" else -1,
         callbacks=[{"RobustDDP": RobustDDP, "RankWatch": RankWatch}[job.tool](), *list_callbacks(job)],
-        enable_progress_bar=False, enable_model_summary=False, num_sanity_val_steps=0,
+        **({} if job.extra == "verbose" else QUIET),
     )  # fmt: skip
     if fault is not None and fault.kind in ("hang", "hung kernel"):
         threading.Thread(target=start_timeout_after_fault, args=(trainer,), daemon=True).start()
@@ -341,29 +354,27 @@ def run_and_restart(job, fault):
 def run_restart(job, fault, folder):
     """Run a job, with a fault and a restart or without."""
     case = json.dumps([asdict(job), fault and asdict(fault)])
-    outcome = run_job([preloaded_python((*LIGHTNING, "byzflow_lightning.ddp.callback")), __file__, case], folder)
+    outcome = run_job([preloaded_python(MODULES), __file__, case], folder)
     assert outcome.code == 0, outcome.output
     return outcome
 
 
 def read_results(folder):
-    """Return all that each checkpoint holds of the training. The final one is written after `fit`."""
-    results = {}
-    for file in folder.rglob("*.ckpt"):
-        checkpoint = torch.load(file, "cpu", weights_only=False)
-        keys = ("epoch", "global_step", "state_dict", "optimizer_states", "lr_schedulers", "trained_batches")
-        callbacks = (
-            repr(checkpoint["callbacks"]).replace(str(folder), "").replace(f", device='{SIMULATED_DEVICE}:0'", "")
-        )
-        results[str(file.relative_to(folder))] = {key: checkpoint[key] for key in keys} | {"callbacks": callbacks}
-    return list_leaves(results)
+    """Return each number and name that the checkpoints hold of the training. The final one is written after `fit`."""
+    keys = ("epoch", "global_step", "state_dict", "optimizer_states", "lr_schedulers", "callbacks", "trained_batches")
 
+    def list_leaves(place, value):
+        if isinstance(value, torch.Tensor):
+            value = value.tolist()
+        if not isinstance(value, dict | list):
+            return {place.replace(str(folder), ""): value.replace(str(folder), "") if isinstance(value, str) else value}
+        leaves = {}
+        for name, entry in value.items() if isinstance(value, dict) else enumerate(value):
+            leaves |= list_leaves(f"{place} {name}", entry)
+        return leaves
 
-def list_leaves(value, place=()):
-    if isinstance(value, dict | list):
-        entries = value.items() if isinstance(value, dict) else enumerate(value)
-        return {key: leaf for name, entry in entries for key, leaf in list_leaves(entry, (*place, name)).items()}
-    return {place: value.tolist() if isinstance(value, torch.Tensor) else value}
+    checkpoints = {file: torch.load(file, "cpu", weights_only=False) for file in folder.rglob("*.ckpt")}
+    return list_leaves("", {file: {key: checkpoint[key] for key in keys} for file, checkpoint in checkpoints.items()})
 
 
 def make_restart_check(tmp_path_factory):
@@ -376,10 +387,13 @@ def make_restart_check(tmp_path_factory):
     def check_restart(job, fault):
         outcome = run_restart(job, fault, tmp_path_factory.mktemp("restart"))
         results, expected = read_results(outcome.folder), run_undisturbed(job)
-        different = [place for place in results | expected if results.get(place, ...) != expected.get(place, ...)]
-        assert not different, (
-            f"{[(place, results.get(place), expected.get(place)) for place in different[:3]]}\n{outcome.output}"
-        )
+        # Plain DDP orders its buckets, and so its sums, differently in the first step of a process.
+        is_exact = job.tool == "RobustDDP" and job.device in ("cpu", SIMULATED_DEVICE)
+        if not is_exact:
+            expected = {place: pytest.approx(value, abs=1e-5) for place, value in expected.items()}
+        pairs = {place: (results.get(place, ...), expected.get(place, ...)) for place in results | expected}
+        differences = [(place, *pair) for place, pair in pairs.items() if pair[0] != pair[1]]
+        assert not differences, f"{differences[:3]}\n{outcome.output}"
         is_lost = fault.rank >= 0 and fault.kind != "sigterm"
         assert outcome.list_lost_ranks() == ([fault.rank] if is_lost else []), outcome.output
         return outcome

@@ -47,6 +47,8 @@ def test_a_restart_loses_nothing(fault, check_restart):
     [
         (Job(loader="plain", extra="max_steps"), Fault("kill", "validation_step", 2), 9),
         weekly_case(Job(loader="plain"), Fault("kill", "training_step"), 4),
+        weekly_case(Job(loader="unequal"), Fault("kill", "training_step"), 4),
+        weekly_case(Job(loader="unequal"), Fault("kill", "validation_step"), 6),
         weekly_case(Job(loader="stream"), Fault("kill", "training_step"), 4),
         weekly_case(Job(loader="stream"), Fault("kill", "validation_step"), 6),
         weekly_case(Job(loader="stream"), Fault("kill", "on_train_epoch_start"), 3),
@@ -55,6 +57,9 @@ def test_a_restart_loses_nothing(fault, check_restart):
         weekly_case(Job(extra="early stopping"), Fault("kill", "on_train_epoch_end"), 6),
         weekly_case(Job(extra="periodic"), Fault("kill", "training_step"), 4),
         weekly_case(Job(extra="periodic"), Fault("kill", "on_train_batch_end", 0), 1),
+        weekly_case(Job(extra="manual"), Fault("kill", "training_step"), 4),
+        weekly_case(Job(extra="verbose"), Fault("kill", "validation_step"), 6),
+        weekly_case(Job(extra="verbose"), Fault("kill", "on_train_epoch_start"), 3),
         weekly_case(Job(extra="averaging"), Fault("kill", "validation_step"), 6),
         weekly_case(Job(extra="training metric"), Fault("kill", "validation_step"), 3),
         weekly_case(Job(), Fault("error", "on_validation_end", 2, rank=-1), 9),
@@ -72,7 +77,11 @@ def test_other_jobs_and_endings_lose_nothing(job, fault, steps, check_restart):
 
 @pytest.mark.parametrize(
     "fault",
-    [Fault("error", "on_train_batch_end", 1, 0, "own store"), weekly_case(Fault("error", "on_validation_end"))],
+    [
+        Fault("error", "on_train_batch_end", 1, 0, "own store"),
+        weekly_case(Fault("error", "on_validation_end")),
+        weekly_case(Fault("error", "on_fit_start", 0, 0, "own store")),
+    ],
     ids=str,
 )
 def test_the_error_of_one_rank_reaches_the_log_and_the_fault_file(fault, check_restart):

@@ -154,12 +154,17 @@ def _convert_tensor(source, non_blocking=False, **options):
     return aten._to_copy.default._op_dk(kernel, source, non_blocking=non_blocking, **options)
 
 
+def _clear_if_blocked(tensor):
+    """No kernel will fill this tensor. The host computes with it all the same, and a wrong index would raise."""
+    return tensor.zero_() if work.get_current_queue().is_blocked else tensor
+
+
 def _allocate_empty(size, dtype=None, memory_format=None, **placement):
-    return _alias_on_device(torch.empty(size, dtype=dtype, memory_format=memory_format, device=CPU))
+    return _alias_on_device(_clear_if_blocked(torch.empty(size, dtype=dtype, memory_format=memory_format, device=CPU)))
 
 
 def _allocate_empty_strided(size, stride, dtype=None, **placement):
-    return _alias_on_device(torch.empty_strided(size, stride, dtype=dtype, device=CPU))
+    return _alias_on_device(_clear_if_blocked(torch.empty_strided(size, stride, dtype=dtype, device=CPU)))
 
 
 def _resize_tensor(tensor, size, memory_format=None):

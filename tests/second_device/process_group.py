@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils import _pytree as pytree
 
+from byzflow.common.torch_internals import call_after_backward, is_in_backward
 from tests.second_device import SIMULATED_DEVICE, work
 from tests.second_device.device import SECOND, alias_on_host, is_on_device
 
@@ -37,21 +38,31 @@ def announce_loss():
     draft.replace(_loss_file)
 
 
-def _run_or_block_stream(start):
+def _join_operation(start):
+    """Return whether an operation has ended. Otherwise it never does."""
     global _joined_operations
     if work.get_current_queue().is_blocked:
-        return
+        return False
     _joined_operations += 1
     with suppress(RuntimeError):  # of gloo, for a peer that has ended
         message = start()
         while not message.is_completed():
             if _loss_file.exists() and int(_loss_file.read_text()) < _joined_operations:
-                break
+                return False
             time.sleep(POLL_S)
-        else:
-            message.wait()
-            return
-    work.block_stream()
+        message.wait()
+        return True
+    return False
+
+
+def _block_stream(name, options):
+    is_bucket = name == "allreduce" and is_in_backward() and all(getattr(part, "asyncOp", True) for part in options)
+    if is_bucket:  # DDP lets the stream wait only at the end of the backward pass
+        call_after_backward(work.block_stream)
+    else:
+        work.block_stream()
+    if name == "barrier":  # NCCL's waits for the stream
+        work.wait_for_ever()
 
 
 def _check_message(name, tensor):
@@ -72,10 +83,8 @@ def _delegate_to_gloo(name):
         start = partial(getattr(group.gloo, name), *pytree.tree_map(alias_on_host, args), *options.values())
         if _loss_file is None:
             start().wait()
-        else:
-            _run_or_block_stream(start)
-        if name == "barrier" and work.get_current_queue().is_blocked:  # NCCL's waits for the stream
-            work.wait_for_ever()
+        elif not _join_operation(start):
+            _block_stream(name, [*args, *options.values()])
         future = torch.futures.Future()
         future.set_result(tensors[:1])
         return torch._C._distributed_c10d._create_work_from_future(future)
