@@ -1,18 +1,15 @@
-"""The cells of drawn tasks. `cells` trains and stores them as it does those of the 18 federations."""
+"""Plans the cells of drawn tasks, which `cells` trains and stores."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
-from typing import Any, ClassVar
 
 from byzflow.aggregation.participation import count_required_participants
-from byzflow.benchmark.cells import Cell, can_attack, hash_plugins
-from byzflow.benchmark.drawn.cases import NO_ATTACK, get_oracle_case, is_catalogue_attack, list_cases
-from byzflow.benchmark.drawn.results import SUFFIXES, list_baselines, split_rule
-from byzflow.benchmark.drawn.runner import Figures, expand_rule, list_mixing_weights, make_operator
-from byzflow.benchmark.drawn.tasks import Task, find_task
-from byzflow.benchmark.training import make_attack
+from byzflow.benchmark.cells import Cell, can_attack
+from byzflow.benchmark.drawn.cases import NO_ATTACK, get_oracle_case, list_cases
+from byzflow.benchmark.drawn.results import SUFFIXES, list_baselines
+from byzflow.benchmark.drawn.runner import expand_rule, list_mixing_weights, make_operator
+from byzflow.benchmark.drawn.tasks import Task
 from byzflow.errors import SpecError
 from byzflow.operators import Attack
 from byzflow.poisoning import LocalAttack
@@ -20,35 +17,9 @@ from byzflow.registry.auto import names_auto
 from byzflow.registry.spec import parse_aggregator, parse_attack
 
 
-@dataclass(frozen=True)
-class DrawnCell(Cell):
-    """One run. `federation` is the name of its task."""
-
-    _figures: ClassVar[Any] = Figures
-
-    @property
-    def task(self) -> Task:
-        return find_task(self.federation)
-
-    @property
-    def _seeds(self) -> Sequence[int]:
-        return [self.task.seed]
-
-    @property
-    def _rounds(self) -> int:
-        return self.task.rounds
-
-    def describe_run(self, seed: int) -> dict[str, Any]:
-        return super().describe_run(seed) | {"task": asdict(self.task)}
-
-    def hash_plugins(self) -> list[str]:
-        attack = self.case if is_catalogue_attack(self.case) else ""
-        return hash_plugins(split_rule(self.rule)[0], attack, self.task.f)
-
-
 def plan_learning_checks(tasks: Sequence[Task]) -> list[Cell]:
     """Return the runs that show whether the tasks learn at all."""
-    return [DrawnCell(list_baselines(task)[0], task.name, NO_ATTACK) for task in tasks]
+    return [Cell(list_baselines(task)[0], task.name, NO_ATTACK) for task in tasks]
 
 
 def plan_baselines(tasks: Sequence[Task], attacks: Sequence[str]) -> list[Cell]:
@@ -57,8 +28,8 @@ def plan_baselines(tasks: Sequence[Task], attacks: Sequence[str]) -> list[Cell]:
     for task in tasks:
         baselines = list_baselines(task)
         oracle_cases = {get_oracle_case(case) for case in list_cases(task)} - {NO_ATTACK}
-        cells += [DrawnCell(baselines[0], task.name, case) for case in sorted(oracle_cases)]
-        cells += [DrawnCell(rule, task.name, case) for rule in baselines for case in _list_cases(task, attacks)]
+        cells += [Cell(baselines[0], task.name, case) for case in sorted(oracle_cases)]
+        cells += [Cell(rule, task.name, case) for rule in baselines for case in _list_cases(task, attacks)]
     for attack in attacks:
         if not any(cell.case == attack for cell in cells):
             raise SpecError(f"--attack {attack} needs a task with a server and enough clients: use --tasks server")
@@ -72,7 +43,7 @@ def plan_aggregator(rule: str, tasks: Sequence[Task], attacks: Sequence[str], va
         operator = make_operator(rule, task, validation)
         if count_required_participants(operator, task.f) <= _count_senders(task):
             name = expand_rule(rule, task, validation) + SUFFIXES[validation]
-            cells += [DrawnCell(name, task.name, case) for case in _list_cases(task, attacks)]
+            cells += [Cell(name, task.name, case) for case in _list_cases(task, attacks)]
     if not cells:
         raise SpecError(f"{rule} needs more clients than these tasks have: choose others by --tasks")
     return cells
@@ -108,9 +79,10 @@ def _list_cases(task: Task, attacks: Sequence[str]) -> list[str]:
 def _make_attack(spec: str, f: int) -> Attack:
     """Return an attack. Raises SpecError for one that needs more than updates, the model and the aggregator."""
     attack = parse_attack(spec, f=f)
-    if isinstance(attack, LocalAttack) and attack.wanted_class is None:
-        return attack
-    return make_attack(spec, f)
+    needs_training = attack.wanted_class is not None if isinstance(attack, LocalAttack) else attack.poisons
+    if needs_training:
+        raise SpecError(f"{attack.name} needs the attackers' data or model, and gets updates here: use byzflow sweep")
+    return attack
 
 
 def _count_senders(task: Task) -> int:

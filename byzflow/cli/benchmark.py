@@ -17,11 +17,11 @@ from byzflow.cli.outputs import print_note
 from byzflow.cli.stdout import json_option, print_result, reserve_stdout
 from byzflow.cli.sweep import add_worker_options, parse_worker_options, show_progress
 from byzflow.common.json_text import json_text
-from byzflow.common.terminal import quote_argument
-from byzflow.errors import DataError, SpecError, suggest_names
+from byzflow.errors import DataError, SpecError
 
 if TYPE_CHECKING:
     from byzflow.benchmark.cells import Cell
+    from byzflow.benchmark.drawn.runner import Figures
     from byzflow.benchmark.drawn.tasks import Task
     from byzflow.benchmark.results import Results
 
@@ -33,22 +33,18 @@ FILE = click.Path(dir_okay=False, path_type=Path)
 @click.argument("aggregators", nargs=-1)
 @click.option(
     "--tasks",
+    default="all",
+    show_default=True,
     metavar="SET",
-    help="Generate tasks: all, quick, server, gossip, special, literature, backdoors, or a number.",
+    help="The tasks: all, quick, server, gossip, special, literature, backdoors, or a number.",
 )
-@click.option("--seed", type=click.IntRange(0, 2**31), help="Seed of --tasks. [default: that of the bundled baselines]")
-@click.option("--validation", is_flag=True, help="With --tasks, give AGGREGATORS 200 validation samples.")
+@click.option(
+    "--seed", type=click.IntRange(0, 2**31), help="Seed that draws the tasks. [default: that of the bundled baselines]"
+)
+@click.option("--validation", is_flag=True, help="Give AGGREGATORS 200 validation samples.")
 @click.option("--client-loss", is_flag=True, help="With --validation, two honest sites supply the samples.")
 @click.option("--without-f", is_flag=True, help="With --validation, AGGREGATORS tolerate any minority of a round.")
 @click.option("--attack", "attacks", multiple=True, metavar="ATTACK", help="Also measure this attack.")
-@click.option(
-    "--federations",
-    "selections",
-    multiple=True,
-    metavar="NAME",
-    help="all, choice (used for tuning), unused (held out), near-third (over 28% attackers), "
-    "or one such as digits-10. [default: all]",
-)
 @click.option("--database", type=FILE, default="benchmark.db", show_default=True, help="File of finished runs.")
 @add_worker_options
 @click.option("--again", is_flag=True, help="Repeat finished runs too.")
@@ -57,7 +53,6 @@ FILE = click.Path(dir_okay=False, path_type=Path)
 def command(
     aggregators: tuple[str, ...],
     attacks: tuple[str, ...],
-    selections: tuple[str, ...],
     database: Path,
     jobs: int | None,
     on: str,
@@ -67,18 +62,17 @@ def command(
     again: bool,
     picture: Path | None,
     as_json: bool,
-    tasks: str | None = None,
-    seed: int | None = None,
-    validation: bool = False,
-    client_loss: bool = False,
-    without_f: bool = False,
+    tasks: str,
+    seed: int | None,
+    validation: bool,
+    client_loss: bool,
+    without_f: bool,
 ) -> None:
     """Measure the accuracy of AGGREGATORS with and without attacks, next to the bundled baselines.
 
-    With --tasks, it reports no attack, the worst honest site, ordinary faults, attackers with their own data,
+    It reports no attack, the worst honest site, ordinary faults, attackers with their own data,
     attackers that know everything, published attacks and one faulty client more than f, beside the unprotected run.
-    --tasks backdoors reports success rates for three seeds. Without --tasks, it trains 18 small fixed federations
-    under ten attacks.
+    --tasks backdoors reports success rates for three seeds.
 
     Without arguments, it prints the bundled baselines. Repeat an interrupted command to resume it. The exit code is 1
     if a run failed.
@@ -88,14 +82,7 @@ def command(
     if picture is not None:
         _check_picture(picture)
     source = _choose_validation(validation, client_loss, without_f)
-    if tasks is None:
-        if seed is not None or validation:
-            raise SpecError(f"{'--validation' if validation else '--seed'} needs drawn tasks: add --tasks quick")
-        _measure_federations(request, trainer, selections)
-    elif selections:
-        raise SpecError("--tasks and --federations select different benchmarks: remove one of them")
-    else:
-        _measure_drawn_tasks(request, trainer, tasks, seed, source)
+    _measure_drawn_tasks(request, trainer, tasks, seed, source)
     for error, count in trainer.errors.items():
         print_note(f"{count} runs failed: {error}")
     if trainer.errors:
@@ -118,40 +105,13 @@ def _choose_validation(validation: bool, client_loss: bool, without_f: bool) -> 
 
 
 class _Request(NamedTuple):
-    """The options that both kinds of task take."""
+    """What to measure, and how to show it."""
 
     aggregators: Sequence[str]
     attacks: Sequence[str]
     again: bool
     picture: Path | None
     as_json: bool
-
-
-def _measure_federations(request: _Request, trainer: _Trainer, selections: Sequence[str]) -> None:
-    from byzflow.benchmark import cells, tables
-    from byzflow.benchmark.results import KNOWN_FILE, drop_incomplete_federations, read_results
-    from byzflow.registry.auto import ADVISED, names_auto
-
-    aggregators, attacks, again, picture, as_json = request
-    for rule in filter(names_auto, aggregators):
-        choice = f'without --tasks, "auto" is {ADVISED["single call"]}, which no server selects'
-        print_note(f"{choice}. For a server's, run: byzflow benchmark {quote_argument(rule)} --tasks server")
-    names = _select_federations(selections)
-    rules = list(dict.fromkeys([*tables.COMPARED, *aggregators]))
-    wanted = cells.plan_cells(aggregators, names) + cells.plan_attack_cells(rules, names, attacks)
-    _check_enough_sites(wanted, aggregators, attacks)
-    results = read_results(KNOWN_FILE)
-    wanted = [cell for cell in dict.fromkeys(wanted) if again or not cells.is_known(cell, results)]
-    if wanted and trainer.is_local:
-        names = _drop_missing_data(names, selections)
-        wanted = [cell for cell in wanted if cell.federation in names]
-    trainer.add_cells(results, wanted, repeated=set(wanted) if again else set())
-    if as_json:
-        print_result(_format_json(results, names))
-    else:
-        click.echo(tables.format_report(drop_incomplete_federations(results), names, aggregators, attacks))
-    if picture is not None:
-        tables.draw_picture(drop_incomplete_federations(results), names, picture)
 
 
 def _check_task_options(request: _Request, selection: str, validation: bool | str) -> None:
@@ -185,7 +145,7 @@ def _measure_drawn_tasks(
     results = read_known_results()
     wanted = [cell for cell in dict.fromkeys(baselines + named) if cell in repeated or not is_known(cell, results)]
     if wanted and trainer.is_local:
-        present = _drop_missing_data([task.name for task in tasks], ())
+        present = _drop_missing_data([task.name for task in tasks])
         tasks = [task for task in tasks if task.name in present]
     tasks = _drop_tasks_that_do_not_learn(tasks, results, trainer)
     places = {task.name: place for place, task in enumerate(tasks)}
@@ -193,7 +153,7 @@ def _measure_drawn_tasks(
     wanted.sort(key=lambda cell: places[cell.federation])  # so that a worker prepares each task once
     trainer.add_cells(results, wanted, repeated)
     if request.as_json:
-        print_result(_format_drawn_json(results, tasks))
+        print_result(_format_json(results, tasks))
     elif selection == "backdoors":
         click.echo(backdoors.format_report(results, tasks))
     else:
@@ -230,33 +190,14 @@ def _check_picture(file: Path) -> None:
         raise SpecError('--picture needs matplotlib: pip install "byzflow[benchmark]"')
 
 
-def _select_federations(selections: Sequence[str]) -> list[str]:
-    from byzflow.benchmark.tables import PARTS
-
-    choices = PARTS | {name: [name] for name in PARTS["all"]}
-    names = []
-    for selection in selections or ["all"]:
-        if selection not in choices:
-            raise SpecError(f"--federations: there is no {selection!r}; {suggest_names(selection, choices)}")
-        names += choices[selection]
-    return list(dict.fromkeys(names))
-
-
-def _check_enough_sites(cells: Sequence[Cell], aggregators: Sequence[str], attacks: Sequence[str]) -> None:
-    planned = {cell.rule for cell in cells} | {cell.case for cell in cells}
-    for operator in (*aggregators, *attacks):
-        if operator not in planned:
-            raise SpecError(f"{operator} needs more sites than these federations have: choose others by --federations")
-
-
-def _drop_missing_data(names: Sequence[str], selections: Sequence[str]) -> list[str]:
-    """Return the federations whose data are here. Raises DataError if none is left, or one that was named is not."""
+def _drop_missing_data(names: Sequence[str]) -> list[str]:
+    """Return the tasks whose data are here. Raises DataError if none is left."""
     from byzflow.benchmark.cells import find_missing_data
 
     missing = find_missing_data(names)
     present = [name for name in names if not any(name in group for group in missing.values())]
     for reason, group in missing.items():
-        if not present or set(group) & set(selections):
+        if not present:
             raise DataError(reason)
         print_note(f"all tables omit {', '.join(group)}, because {reason}")
     return present
@@ -279,16 +220,15 @@ class _Trainer:
 
     def add_cells(self, results: Results, cells: Sequence[Cell], repeated: set[Cell]) -> None:
         """Put the cells into the results. Those in the database are not trained, unless they are `repeated`."""
-        from byzflow.benchmark.cells import add_cells, count_runs, read_finished_cells, run_cells
+        from byzflow.benchmark.cells import add_cells, read_finished_cells, run_cells
         from byzflow.experiments.store import Store
 
-        def record_result(cell: Cell, figures: list[Any], error: str) -> None:
-            for _ in range(count_runs([cell])):
-                count_run()
-            if error:
-                self.errors[error] += count_runs([cell])
+        def record_result(cell: Cell, outcome: Figures | str) -> None:
+            count_run()
+            if isinstance(outcome, str):
+                self.errors[outcome] += 1
             else:
-                finished[cell] = figures
+                finished[cell] = outcome
 
         if not cells:
             return
@@ -298,10 +238,10 @@ class _Trainer:
         with Store(self.database, print_note) as store, reserve_stdout():
             finished = read_finished_cells(store, [cell for cell in cells if cell not in repeated])
             pending = [cell for cell in cells if cell not in finished]
-            print_note(f"{count_runs(cells)} runs, {count_runs(finished)} done in {self.database}")
+            print_note(f"{len(cells)} runs, {len(finished)} done in {self.database}")
             if pending:
                 store.begin([])
-            with show_progress(count_runs(pending), print_note) as count_run:
+            with show_progress(len(pending), print_note) as count_run:
                 try:
                     asyncio.run(run_cells(pending, store, record_result, self.on, self.jobs, self.options))
                 except KeyboardInterrupt:
@@ -310,7 +250,7 @@ class _Trainer:
         add_cells(results, {cell: finished[cell] for cell in cells if cell in finished})
 
 
-def _format_drawn_json(results: Results, tasks: Sequence[Task]) -> str:
+def _format_json(results: Results, tasks: Sequence[Task]) -> str:
     """Return a line for each run."""
     lines = []
     for rule, by_name in results.items():
@@ -318,19 +258,4 @@ def _format_drawn_json(results: Results, tasks: Sequence[Task]) -> str:
             for case, (figures,) in by_name.get(task.name, {}).items():
                 run = {"aggregator": rule, "task": task.name, "group": task.group, "case": case}
                 lines.append(json_text(run | figures._asdict() | {"settings": asdict(task)}))
-    return "\n".join(lines)
-
-
-def _format_json(results: Results, names: Sequence[str]) -> str:
-    """Return a line for each run."""
-    from byzflow.benchmark.tasks import PEACE, SEEDS
-
-    lines = []
-    for rule, by_name in results.items():
-        for name in names:
-            for case, accuracies in by_name.get(name, {}).items():
-                attack = None if case == PEACE else case
-                for seed, accuracy in zip(SEEDS, accuracies, strict=True):
-                    settings = {"aggregator": rule, "federation": name, "attack": attack, "seed": seed}
-                    lines.append(json_text(settings | accuracy._asdict()))
     return "\n".join(lines)

@@ -1,16 +1,19 @@
-"""`byzflow benchmark --tasks` plans, stores and reports its runs."""
+"""`byzflow benchmark` plans, stores and reports its runs."""
 
 import json
+import tarfile
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from byzflow.benchmark.drawn.cases import NO_ATTACK, ONE_TOO_MANY, SEARCHES
+from byzflow.benchmark.drawn.results import KNOWN_SEED
 from byzflow.benchmark.drawn.runner import Figures
-from byzflow.benchmark.drawn.tasks import draw_task
+from byzflow.benchmark.drawn.tasks import draw_task, draw_tasks
 from byzflow.cli.benchmark import command
 from byzflow.errors import ByzflowError
+from byzflow.experiments.store import Store
 from byzflow.registry.auto import ADVISED
 
 pytestmark = pytest.mark.medium
@@ -52,6 +55,31 @@ def invoke_benchmark(*arguments):
 
 def benchmark_drawn_tasks(*arguments, tasks="2"):
     return invoke_benchmark(*arguments, "--tasks", tasks, "--seed", "0")
+
+
+@pytest.mark.medium
+def test_without_tasks_it_measures_all_drawn_ones_with_a_servers_auto(stubbed_training_calls, monkeypatch):
+    planned = []
+    monkeypatch.setattr(
+        "byzflow.cli.benchmark._Trainer.add_cells", lambda _, known, cells, repeated: planned.extend(cells)
+    )
+    monkeypatch.setattr("byzflow.benchmark.cells.find_missing_data", lambda names: {})
+    assert invoke_benchmark("auto", "--again", "--json").exit_code == 0
+    assert {cell.federation for cell in planned} == {task.name for task in draw_tasks("all", KNOWN_SEED)}
+    assert ADVISED["single call"] not in {cell.rule for cell in planned}
+
+
+@pytest.mark.medium
+def test_a_database_of_the_fixed_federations_keeps_its_runs_beside_new_ones(stubbed_training_calls):
+    with tarfile.open(Path(__file__).parents[1] / "data" / "released" / "0.4.0" / "stored.tar.gz") as archive:
+        Path("benchmark.db").write_bytes(archive.extractfile("meanings/stored_benchmark/benchmark.db").read())
+    with Store(Path("benchmark.db"), print) as store:
+        before = store.read_results()
+    assert benchmark_drawn_tasks("median").exit_code == 0
+    with Store(Path("benchmark.db"), print) as store:
+        after = store.read_results()
+    assert len(after) > len(before) == 55
+    assert {key: after[key] for key in before} == before
 
 
 def test_the_report_has_each_column_beside_the_baselines(stubbed_training_calls):
@@ -133,9 +161,9 @@ def test_only_the_named_aggregator_gets_validation_data_and_all_meet_a_further_a
     [
         ("--tasks 0", "from 1 to"),
         ("--tasks quik", "quick"),
-        ("--seed 0", "--tasks"),
-        ("median --validation", "--tasks"),
-        ("--tasks 1 --federations all", "--federations"),
+        ("mena", "mean"),
+        ("ipm --tasks 1", "attack"),
+        ("--picture rules.txt", "png"),
         ("--tasks 1 --validation", "needs an aggregator"),
         ("auto --tasks 1 --without-f", "add --validation"),
         ("auto --tasks 1 --validation --client-loss --without-f", "remove --client-loss"),

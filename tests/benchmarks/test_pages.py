@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from benchmarks.accuracy import aggregators
-from benchmarks.accuracy.aggregators import PAGES, TASKS, drawn, fixed
+from benchmarks.accuracy.aggregators import PAGES, TASKS, drawn
 from byzflow.benchmark.drawn.runner import run_cell
 from byzflow.benchmark.drawn.tasks import draw_tasks
 from byzflow.cli.benchmark import command
@@ -31,17 +31,14 @@ def test_the_known_results_are_those_of_the_code():
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(("module", "arguments"), [(fixed, []), (drawn, ["--tasks", "quick"])])
-def test_known_results_need_no_training_and_survive_publishing(module, arguments, monkeypatch, tmp_path):
+def test_known_results_need_no_training_and_survive_publishing(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("byzflow.benchmark.cells.run_cells", None)
     monkeypatch.setattr("byzflow.benchmark.cells.find_missing_data", None)
-    lines = CliRunner().invoke(command, [*arguments, "--json"], catch_exceptions=False).stdout.splitlines()
-    before = module.KNOWN_FILE.read_text().splitlines()
-    monkeypatch.setattr(fixed, "KNOWN_FILE", tmp_path / "fixed")
+    lines = CliRunner().invoke(command, ["--tasks", "quick", "--json"], catch_exceptions=False).stdout.splitlines()
+    before = drawn.KNOWN_FILE.read_text().splitlines()
     monkeypatch.setattr(drawn, "KNOWN_FILE", tmp_path / "drawn")
     aggregators.add_known_runs(map(json.loads, lines))
-    if module is drawn:
-        quick = {task.name for task in draw_tasks("quick", drawn.KNOWN_SEED)}
-        before = [line for line in before if json.loads(line)[1] in quick]
-    assert sorted(module.KNOWN_FILE.read_text().splitlines()) == sorted(before)
+    quick = {task.name for task in draw_tasks("quick", drawn.KNOWN_SEED)}
+    before = [line for line in before if json.loads(line)[1] in quick]
+    assert sorted(drawn.KNOWN_FILE.read_text().splitlines()) == sorted(before)

@@ -1,4 +1,4 @@
-"""The tasks of `byzflow benchmark --tasks`, which a seed draws.
+"""The tasks of `byzflow benchmark`, which a seed draws.
 
 `tasks` draws their settings, and `cases` their faults and attacks. `clients` trains the `models` on the `data`.
 `faults` and `realistic_attackers` change their replies. `receivers` aggregates with the code of a federation, against
