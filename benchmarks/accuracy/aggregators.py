@@ -16,8 +16,6 @@ from typing import Any
 
 from benchmarks.accuracy import no_arguments
 from benchmarks.accuracy.presets import BEGIN, ROOT, written
-from byzflow.benchmark import results as fixed
-from byzflow.benchmark import tables as fixed_tables
 from byzflow.benchmark.drawn import backdoors
 from byzflow.benchmark.drawn import results as drawn
 from byzflow.benchmark.drawn import tables as drawn_tables
@@ -25,14 +23,14 @@ from byzflow.benchmark.drawn.picture import draw_picture
 from byzflow.benchmark.drawn.receivers import WITHOUT_F
 from byzflow.benchmark.drawn.runner import Figures
 from byzflow.benchmark.drawn.tasks import LIMIT_SCENARIOS, draw_tasks
-from byzflow.benchmark.tasks import PEACE, SEEDS
+from byzflow.benchmark.results import Results, write_results
+from byzflow.benchmark.tables import format_table
 from byzflow.registry.auto import ADVISED
 
 RESULTS = ROOT / "benchmarks" / "results"
 PAGES = (
     ROOT / "docs" / "aggregators_compared.md",
     RESULTS / "tasks.md",
-    RESULTS / "federations.md",
     ROOT / "docs" / "backdoors.md",
 )
 PICTURE = ROOT / "docs" / "three_cases.png"
@@ -68,35 +66,20 @@ GAP_COLUMNS = {
 
 def add_known_runs(runs: Iterable[dict[str, Any]]) -> None:
     """Store the lines of `byzflow benchmark --json`. Exits for a task that the manual does not have."""
-    of_federations, of_tasks = fixed.read_results(fixed.KNOWN_FILE), drawn.read_known_results()
+    results = drawn.read_known_results()
     for run in runs:
-        if "federation" in run:
-            cases = of_federations.setdefault(run["aggregator"], {}).setdefault(run["federation"], {})
-            by_seed = cases.setdefault(run["attack"] or PEACE, [None] * len(SEEDS))
-            by_seed[SEEDS.index(run["seed"])] = run["overall"], run["worst_site"]
-        elif any(task.name == run["task"] for task in TASKS + BACKDOOR_TASKS):
-            cases = of_tasks.setdefault(run["aggregator"], {}).setdefault(run["task"], {})
-            cases[run["case"]] = [[run[name] for name in Figures._fields]]
-        else:
+        if not any(task.name == run["task"] for task in TASKS + BACKDOOR_TASKS):
             sys.exit(f"the manual does not have task {run['task']}: use --tasks all, without --seed")
-    fixed.write_results(fixed.KNOWN_FILE, of_federations)
-    fixed.write_results(drawn.KNOWN_FILE, of_tasks)
+        cases = results.setdefault(run["aggregator"], {}).setdefault(run["task"], {})
+        cases[run["case"]] = [[run[name] for name in Figures._fields]]
+    write_results(drawn.KNOWN_FILE, results)
 
 
 def format_tables() -> dict[str, str]:
     """Return the tables of the known results, by their marks in the pages."""
-    results = fixed.read_results(fixed.KNOWN_FILE)
-    tables = {
-        "long": fixed_tables.format_long_runs(results, fixed_tables.PARTS["unused"]),
-        "federations": fixed_tables.format_federations(results, fixed_tables.PARTS["all"]),
-    }
-    for part in "all", "unused", "near-third":
-        names = fixed_tables.PARTS[part]
-        complete = {rule: runs for rule, runs in results.items() if runs.keys() >= {*names}}
-        tables[part] = fixed_tables.format_summary(complete, names)
     results = drawn.read_known_results()
     groups = drawn.group_tasks(results, TASKS)
-    tables |= format_headlines(results)
+    tables = format_headlines(results)
     baselines = drawn.list_baselines(groups["server"][0])
     tables["tasks: verdicts"] = drawn_tables.format_verdicts(results, groups["server"], skipped=baselines)
     parts = drawn_tables.format_report(results, TASKS, EXAMINED).split("\n\n")
@@ -106,7 +89,7 @@ def format_tables() -> dict[str, str]:
     return tables
 
 
-def format_headlines(results: fixed.Results) -> dict[str, str]:
+def format_headlines(results: Results) -> dict[str, str]:
     """Return the table of all tasks with a server, and that of the lines without f. Exits if its runs are missing."""
     groups = drawn.group_tasks(results, TASKS)
     server_tasks = [task for group in groups.values() for task in group if not task.topology]
@@ -124,8 +107,8 @@ def format_headlines(results: fixed.Results) -> dict[str, str]:
         gaps = [drawn.compute_gaps(results, rule, gap_tasks[kind], kind) for kind in GAP_COLUMNS]
         gap_rows.append([title, *(f"{fmean(values):z.1f} ({max(values):z.0f})" for values in gaps)])
     return {
-        "tasks: server": fixed_tables.format_table([f"{len(tasks)} tasks", *drawn.KINDS], rows),
-        "accuracy": fixed_tables.format_table(["points lost: mean (worst task)", *GAP_COLUMNS.values()], gap_rows),
+        "tasks: server": format_table([f"{len(tasks)} tasks", *drawn.KINDS], rows),
+        "accuracy": format_table(["points lost: mean (worst task)", *GAP_COLUMNS.values()], gap_rows),
     }
 
 
