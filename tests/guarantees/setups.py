@@ -92,7 +92,6 @@ ABSENT_SIZES = "declared", "dropouts"
 CONDITIONS = [
     (1, "an absent large site shortens the step", lambda setup: (setup.sizes, setup.participation) == ABSENT_SIZES),
     (2, "only Flower and DDP have such an option", lambda setup: setup.entry not in (*FLOWER, "RobustDDP")),
-    (2, "named rules count its metrics", lambda setup: setup.entry == "RobustDDP" and setup.rule != "auto"),
     (3, "a lie buys weight", lambda setup: setup.sizes in REPORTED),
     (8, "a ledger must reproduce a step from the aggregator alone", lambda setup: setup.entry == "Federation"),
 ]

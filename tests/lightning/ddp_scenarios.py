@@ -535,7 +535,6 @@ def train_on_uneven_data() -> dict[str, Any]:
             "identical": is_equal_on_all_ranks(flatten_parameters(module)),
         }
         reports[name]["log"] = next((line for line in lines if "no aggregator is set" not in line), "")
-        reports[name]["recommendations"] = sum("no aggregator is set" in line for line in lines)
     return reports
 
 
@@ -635,7 +634,7 @@ class NetWithWrongLabels(Net):
 def validate_with_wrong_labels() -> dict[str, Any]:
     """What `trainer.validate` tells, of a model that is nearly always right."""
     module = build_seeded(NetWithWrongLabels)
-    trainer = fit_on_ranks(module, {}, {"max_epochs": 3}, RobustDDP(f=1))
+    trainer = fit_on_ranks(module, {}, {"max_epochs": 3}, RobustDDP(f=1, metrics="pooled"))
     return trainer.validate(module, DataLoader(make_blobs(64, seed=2), batch_size=8), verbose=False)[0]
 
 

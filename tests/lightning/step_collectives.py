@@ -103,7 +103,7 @@ def count_sync_batch_norm_costs():
         layer, x = nn.SyncBatchNorm(5), torch.randn(batch_size, 5, 3, requires_grad=True)
         with allow_sync_batch_norm_on_cpu():
             model = nn.parallel.DistributedDataParallel(layer)
-        RobustReducer(spec, int(spec != "mean")).attach(model)
+        RobustReducer(spec, int(spec != "mean"), exchangeable=True if spec == "auto" else None).attach(model)
         with capture_log_lines() as lines:
             layer(x)
         with listen_to_collectives(listener := mock.Mock()), OperationCounter() as counter:

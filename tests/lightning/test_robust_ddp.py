@@ -206,7 +206,6 @@ def test_ranks_whose_data_end_or_cannot_be_read_make_as_many_steps(data: str, mi
     assert report["steps"] == 10
     assert report["rejected"] == {"3": missing}
     assert report["identical"]
-    assert report["recommendations"] == 1
     if data == "short":
         assert report["log"].startswith("ranks have [5, 5, 5, 2] batches")
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torchmetrics.classification import BinaryAUROC, BinaryConfusionMatrix
 
-from byzflow_lightning.ddp.metric_states import _decode_state, _encode_state, _get_state
+from byzflow_lightning.ddp.metric_tensors import decode_state, encode_state, get_state
 
 
 @pytest.fixture
@@ -34,6 +34,6 @@ def test_a_fallback_to_one_rank_is_logged(report):
 def test_compute_on_cpu_moves_only_lists(make_metric, device):
     metric = make_metric(compute_on_cpu=True)
     metric.update(torch.tensor([0.2, 0.9]), torch.tensor([0, 1]))
-    message = _encode_state(_get_state(metric))
-    state = _decode_state(message, metric.to("meta"))
+    message = encode_state(get_state(metric))
+    state = decode_state(message, metric.to("meta"))
     assert {part.device.type for parts in state.values() for part in parts} == {device}

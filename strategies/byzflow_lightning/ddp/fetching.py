@@ -1,7 +1,8 @@
 """Lets the loops of a Trainer fetch their batches through byzflow, without any change to the user's loaders.
 
-In training, all ranks make as many steps: the most that more than f ranks have batches for. With FSDP, an evaluation
-takes the steps of the longest rank. Without FSDP, each rank evaluates its own batches. Prediction is left alone.
+In training, all ranks make as many steps: the most that more than f ranks have batches for. A rank with more
+continues them in the next epoch. With FSDP, an evaluation takes the steps of the longest rank. Without FSDP, each rank
+evaluates its own batches. Prediction is left alone.
 """
 
 from __future__ import annotations
@@ -23,12 +24,17 @@ from byzflow_lightning.ddp.hooks import Method, do_nothing, replace_method, unwr
 from byzflow_lightning.ddp.loader_workers import WorkerWatch
 from byzflow_lightning.ddp.loaders import BatchSource, MissingBatch, Padding, Supply, find_length, has_exact_length
 from byzflow_lightning.ddp.requeue import find_requeue_signal
+from byzflow_lightning.ddp.stream_cursor import StreamCursor
 from byzflow_lightning.reducer.agreement import Agreement, combine_robustly
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.samplers import are_exchangeable, describe_training_loaders, list_shuffle_seeds
 
 log = getLogger("byzflow_lightning")
 NO_LENGTH = -1
+UNEQUAL_LENGTHS = (
+    "ranks have %s batches, and all make %d steps. One with fewer lacks gradients, and one with more continues its "
+    "batches in the next epoch"
+)
 SAME_SHUFFLE = (
     "a DistributedSampler has the same epoch as before, so each rank repeats its samples, and faults are found later. "
     "Lightning does not reach a sampler within sampler=BatchSampler(...). Next: call set_epoch in on_train_epoch_start"
@@ -46,6 +52,7 @@ class Fetching:
     def __init__(self, trainer: Any) -> None:
         self.trainer = trainer
         self.workers = WorkerWatch(self._is_stopping, find_requeue_signal(trainer))
+        self.cursor = StreamCursor()
         self._readers: dict[Any, BatchReader] = {}  # by loop
         self._seeds: dict[int, set[tuple[int, int]]] = {}  # of the training loaders, for the last two epochs
         self._step_names = {
@@ -83,6 +90,8 @@ class Fetching:
         combined = internals.combine_loaders(self.trainer, request_loaders(), mode)
         step = getattr(self.trainer.lightning_module, self._step_names[loop])
         step_fetches = "dataloader_iter" in inspect.signature(step).parameters
+        if loop is self.trainer.fit_loop:
+            self.cursor.move_to(self.cursor.start)  # within the new loaders
         self._readers[loop] = BatchReader(self, loop, combined, step_fetches)
         return make_view(combined, self._readers[loop])
 
@@ -153,6 +162,7 @@ class BatchReader:
         self._f = strategy.f if is_training else 0
         self._lengths: list[int | None] = []
         self._has_warned = self._has_begun = False
+        self._sources: list[BatchSource] = []
         self._new_sources: list[BatchSource] | None = None  # while Lightning builds its iterator
 
     def list_loaders(self, view: Any) -> list[Any]:
@@ -184,38 +194,66 @@ class BatchReader:
             return None
         if self._fetching.trainer.is_global_zero and len(set(lengths)) > 1 and not self._has_warned:
             self._has_warned = True
-            log.warning("ranks have %s batches: all make %d steps, without a gradient where data lack", lengths, steps)
+            log.warning(UNEQUAL_LENGTHS, lengths, steps)
         return steps
 
     def begin_epoch(self, build_iterator: Callable[[], Any]) -> None:
         """Start to read the loaders. Every rank must call this."""
         fetching = self._fetching
         padding = Padding(self._is_in_step)
-        is_sequential = internals.is_sequential(self.combined)
-        sources = [BatchSource(loader, fetching.workers, fetching.end_run) for loader in self.combined.flattened]
-        if is_sequential:
-            for source in sources:
-                source.padding = padding
-        self._new_sources = sources
-        try:
-            build_iterator()
-        finally:
-            self._new_sources = None
+        is_training = self._loop is fetching.trainer.fit_loop
+        open_data = partial(self._open_data, build_iterator, padding)
+        batches = fetching.cursor.begin_epoch(open_data) if is_training else open_data()
         self.agree_on_lengths()  # a sampler may have another length in each epoch
-        if self._loop is fetching.trainer.fit_loop:
+        self._set_lengths()
+        if is_training:
             if not self._has_begun:
                 fetching.ask_samplers(self.combined.flattened)
             self._has_begun = True
             fetching.check_shuffling(self.combined.flattened)
-        for source, length in zip(sources, self._lengths, strict=True):
-            source.length = length
-        if self._is_in_step and any(fetching.gather_counts(self._needs_votes(sources))):
+        if self._is_in_step and any(fetching.gather_counts(self._needs_votes(self._sources))):
             padding.vote = partial(fetching.vote_on_step, self._f)
-        if is_sequential:
+        if internals.is_sequential(self.combined):
             self.batches = self.combined
-        else:
-            batches = padding.pad_batches(_join_batches(self.combined, sources), find_length(self.combined))
-            self.batches = ((batch, index, 0) for index, batch in enumerate(batches))
+            return
+        length = find_length(self.combined)
+        batches = padding.pad_batches(batches, length)
+        if is_training:
+            batches = self._note_end_of_epoch(batches, length)
+        self.batches = ((batch, index, 0) for index, batch in enumerate(batches))
+
+    def _open_data(self, build_iterator: Callable[[], Any], padding: Padding) -> Iterator[Any]:
+        fetching = self._fetching
+        self._sources = [BatchSource(loader, fetching.workers, fetching.end_run) for loader in self.combined.flattened]
+        if internals.is_sequential(self.combined):
+            for source in self._sources:
+                source.padding = padding
+        self._new_sources = self._sources
+        try:
+            build_iterator()
+        finally:
+            self._new_sources = None
+        self._set_lengths()
+        return _join_batches(self.combined, self._sources)
+
+    def _set_lengths(self) -> None:
+        for source, length in zip(self._sources, self._lengths, strict=False):
+            source.length = length
+
+    def _note_end_of_epoch(self, batches: Iterator[Any], length: int | None) -> Iterator[Any]:
+        """Tell the cursor where the other ranks' data have ended. Lightning fetches nothing beyond a known length."""
+        cursor = self._fetching.cursor
+        for count, batch in enumerate(batches, 1):
+            if count == length:
+                cursor.end_after_last_batch(self._count_continued_batches(count))
+            yield batch
+        if not cursor.has_ended:
+            cursor.end_before_last_batch()
+
+    def _count_continued_batches(self, steps: int) -> int:
+        """Return the length of this rank's loader if the other ranks, and no limit, have cut it to `steps`; else 0."""
+        lengths = [find_length(source.loader) or 0 for source in self._sources if source.length == steps]
+        return max((length for length in lengths if length > steps), default=0)
 
     def _needs_votes(self, sources: list[BatchSource]) -> bool:
         """Return whether the ranks must exchange a message before each batch, to learn where the epoch ends."""

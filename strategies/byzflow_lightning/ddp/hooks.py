@@ -23,11 +23,14 @@ class Hook:
         self.owner, self.name, self.wrapper, self.instance_method = owner, name, wrapper, instance_method
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        original = self.instance_method
-        if original is None:
-            method = getattr(type(self.owner), self.name)
-            original = do_nothing if method is None else method.__get__(self.owner)
+        original = self.get_original()
         return original(*args, **kwargs) if self.wrapper is None else self.wrapper(original, *args, **kwargs)
+
+    def get_original(self) -> Any:
+        if self.instance_method is not None:
+            return self.instance_method
+        method = getattr(type(self.owner), self.name)
+        return do_nothing if method is None else method.__get__(self.owner)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Become the plain method, for an owner that copies its attributes without `__getstate__`."""
@@ -89,6 +92,11 @@ def wrap_method(owner: Any, name: str, wrapper: Method) -> None:
     """Let a method of an object call `wrapper(method, *args)`, instead of an earlier wrapper."""
     unwrap_method(owner, name)
     set_attribute(owner, name, Hook(owner, name, wrapper, vars(owner).get(name)))
+
+
+def get_unwrapped_method(owner: Any, name: str) -> Any:
+    method = getattr(owner, name) or do_nothing
+    return method.get_original() if isinstance(method, Hook) else method
 
 
 def unwrap_methods(owner: Any) -> None:

@@ -1,16 +1,18 @@
-"""The ranks that "auto" leaves out of a metric. With none, the metric is that of plain DDP."""
+"""The ranks that are left out of a metric by default. With none, the metric is that of plain DDP."""
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from logging import getLogger
-from typing import Any
+from statistics import median_high
+from typing import Any, Literal
 
 from byzflow.common.name_lists import join_names
 from byzflow.verdicts.rounds import MAX_NAMES
-from byzflow_lightning.reducer.agreement import MAX_RELATIVE_GAP, MAX_SPREAD_RATIO
+from byzflow_lightning.reducer.agreement import MAX_RELATIVE_GAP, MAX_SPREAD_RATIO, Numbers
+from byzflow_lightning.reducer.faults.fault_log import list_suspects
 from byzflow_lightning.reducer.reducer_rule import ReducerRule
 
 log = getLogger("byzflow_lightning")
@@ -18,10 +20,14 @@ log = getLogger("byzflow_lightning")
 MAX_SCORE_GAP = 0.25
 MAX_SCORE_SPREADS = 4.0  # such a score has no long tail, unlike a loss
 MAX_GAP_IN_MEDIANS = 3.0  # however large the metric once was
+SIZE = "size of"  # precedes the name of a metric, for its weight or the magnitude of its state
+Origin = Literal["step", "log", "torchmetrics"]  # "log" is a logged value of a whole epoch
 
 
 class MetricOutliers:
     """Compares the ranks' own values of each metric, during one run of a Trainer."""
+
+    ask_witnesses: Callable[[str, Collection[int], bool], Mapping[int, list[float]]]  # see `Recheck`
 
     def __init__(self, trainer: Any, f: int, rule: ReducerRule) -> None:
         self.trainer = trainer
@@ -31,10 +37,8 @@ class MetricOutliers:
         self._peaks: dict[str, float] = {}  # its largest absolute median
         self._left_out: dict[str, Collection[int]] = {}
         self._warned_subjects: set[str] = set()
-
-    def is_active(self) -> bool:
-        """Return whether the policy has this rule. It may change, because FSDP loads its checkpoint after the setup."""
-        return self._rule.policy.metrics == "healthy ranks"
+        self._last_doubted: dict[str, Collection[int]] = {}
+        self._suspects: set[int] = set()
 
     @property
     def is_fitting(self) -> bool:
@@ -70,10 +74,7 @@ class MetricOutliers:
     def find_outliers(
         self, name: str, values: Mapping[int, float], higher_is_better: bool | None = None
     ) -> dict[int, float]:
-        """Return up to f ranks that lie far from the median, with their gaps. No value may be NaN.
-
-        A better score is no outlier: its rank may hold the only positive samples.
-        """
+        """Return up to f ranks that lie far from the median, with their gaps. No value may be NaN."""
         votes = list(values.values())
         if name in self._medians:  # it stands in for missing ranks, which never lower f
             votes += [self._medians[name]] * (2 * self._f + 1 - len(votes))
@@ -95,10 +96,57 @@ class MetricOutliers:
         for rank, value in values.items():
             # A rank that came and went would make epochs incomparable, and so stop the run early.
             ratio = 1.0 if self.was_left_out(name, rank) else max_spreads
-            is_better = higher_is_better == (value > median)
-            if abs(value - median) > max(tolerance, ratio * spread) and not is_better:
+            if abs(value - median) > max(tolerance, ratio * spread):
                 gaps[rank] = abs(value - median)
         return gaps
+
+    def select_faulty_ranks(
+        self, name: str, values: Mapping[int, float], far: Collection[int], absurd: Collection[int], origin: Origin
+    ) -> set[int]:
+        """Return the ranks that must not count, among the outliers and those with an absurd value.
+
+        In a validation, other ranks evaluate their samples. f witnesses confirm a value, because with its own rank one
+        of them is honest, and f + 1 refute it. Without that, it counts unless it is absurd or its rank is suspect.
+        """
+        doubted = sorted({*far, *absurd})
+        last_doubted, self._last_doubted[name] = self._last_doubted.get(name, ()), doubted
+        witnesses: Mapping[int, list[float]] = {}
+        if doubted and origin != "step" and self.is_fitting and self.trainer.validating:
+            witnesses = self.ask_witnesses(name, doubted, origin == "log")
+        faulty = set()
+        for rank in doubted:
+            median = median_high(values.values())
+            seen = witnesses.get(rank, [])
+            confirmations = sum(abs(value - values[rank]) < abs(value - median) for value in seen)
+            if confirmations >= self._f:
+                continue
+            is_refuted = len(seen) - confirmations > self._f
+            if self.trainer.training and self._rule.has_exchangeable_ranks():
+                # There, a hard sample raises a value, and the next shuffle deals it to any rank.
+                is_refuted = values[rank] < median or rank in last_doubted
+            if is_refuted or rank in absurd or rank in self._suspects:
+                faulty.add(rank)
+            elif self.trainer.validating and not name.startswith(SIZE):  # own datasets often differ in size
+                self.report_kept(name, [rank])
+        return faulty
+
+    def select_inflated_ranks(
+        self, name: str, sizes: Mapping[int, float], absurd: Collection[int], origin: Origin
+    ) -> set[int]:
+        """Return the ranks that claim far more samples or larger sums than they have, which would buy them weight."""
+        name = f"{SIZE} {name}"
+        sizes = {rank: size for rank, size in sizes.items() if math.isfinite(size)}
+        far = self.find_outliers(name, sizes) if self.trainer.validating else {}
+        large = [rank for rank in far if sizes[rank] > median_high(sizes.values())]
+        faulty = self.select_faulty_ranks(name, sizes, large, sizes.keys() & absurd, origin)
+        return faulty | (set(absurd) - sizes.keys())
+
+    def name_suspects(self) -> Numbers:
+        """Return the part of a message by which rank 0, which alone knows the suspects, tells the others."""
+        return {f"suspect {rank}": 1.0 for rank in list_suspects(self._rule.monitor.fault_log)}
+
+    def read_suspects(self, numbers: Numbers) -> None:
+        self._suspects = {rank for rank in range(self.trainer.world_size) if f"suspect {rank}" in numbers}
 
     def was_left_out(self, name: str, rank: int) -> bool:
         return rank in self._left_out.get(name, ())
@@ -110,8 +158,8 @@ class MetricOutliers:
             names = join_names([f"rank {rank}" for rank in sorted(ranks)], MAX_NAMES)
             self.warn_once(
                 name,
-                f"leaves out {names}, whose values are not finite or far from the other ranks'. Next: check the data "
-                "and device there; if they are healthy, shuffle the dataset once, so that ranks get similar samples",
+                f"leaves out {names}, whose values are not finite, or far from the other ranks' and not confirmed by "
+                "them. Next: check the data and device there",
             )
 
     def report_kept(self, name: str, ranks: Collection[int]) -> None:

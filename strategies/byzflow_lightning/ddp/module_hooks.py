@@ -62,7 +62,7 @@ class ModuleHooks:
         hook(*args, **kwargs)
         if self.failures is not None:
             self.failures.run.agree_on_metrics(on_step=True)
-            self.failures.run.clear_estimates()
+            self.failures.run.end_step_or_epoch()
 
     def _run_epoch_end_hook(self, hook: Method) -> None:
         if self.failures is None:
@@ -70,8 +70,9 @@ class ModuleHooks:
             return
         self.failures.run.agree_on_metrics(on_step=False)
         hook()
+        self.failures.run.recheck.has_run_last_hook = True
         self.failures.run.agree_on_metrics(on_step=False)
-        self.failures.run.clear_estimates()
+        self.failures.run.end_step_or_epoch()
         if self._module.trainer.training:
             self.agree_on_buffers()
             self._audit_logger.log_epoch_summary(self.failures.run.f)

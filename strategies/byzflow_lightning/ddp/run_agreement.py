@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -10,15 +11,19 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from byzflow.errors import ByzflowError
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.metric_outliers import MetricOutliers
+from byzflow_lightning.ddp.metric_recheck import Recheck
 from byzflow_lightning.ddp.metric_states import MetricStates
 from byzflow_lightning.ddp.metrics import LoggedMetrics
 from byzflow_lightning.ddp.requeue import Requeue
+from byzflow_lightning.ddp.stream_cursor import StreamCursor
 from byzflow_lightning.ddp.termination import Termination
 from byzflow_lightning.reducer.agreement import Numbers, Topic, combine_robustly
 
 HAS_METRICS = "torchmetrics"  # the key by which a rank says that its module has any
+STREAM_START = "stream start"
 
 
 class RunAgreement:
@@ -32,21 +37,24 @@ class RunAgreement:
         device: torch.device,
         rule: str | None,
         outliers: MetricOutliers | None,
+        cursor: StreamCursor,
     ) -> None:
         self.trainer, self.f, self.n = trainer, f, group.size()
         self._states = MetricStates(trainer.lightning_module, f, group, device, rule != "trimmed", outliers)
         self._logged = LoggedMetrics(trainer, self._states, rule)
         self.agreement = self._states.agreement
+        self._outliers = outliers
+        self.recheck = Recheck(trainer, self._states)
+        if outliers is not None:
+            outliers.ask_witnesses = self.recheck.ask_witnesses
+        self._cursor = cursor
+        self.stream_starts = [0] * self.n  # of each rank's cursor, so that one rank can save them alone
         self.termination = Termination(trainer)
         self.requeue = Requeue(trainer)
         self._last_lrs: Numbers = {}
         self._sends_states = True  # before the next backward pass; all ranks have the same value
         self._wants_to_stop = self._has_failed = False
         self._evaluation_error: Exception | None = None  # since the last agreement
-
-    @property
-    def metric_rule(self) -> Any:
-        return self._logged.rule
 
     def release(self) -> None:
         self._logged.release()
@@ -55,9 +63,9 @@ class RunAgreement:
         self.requeue.release()
 
     def note_failure(self, evaluation_error: Exception | None = None) -> None:
-        """Note a missed step. If nearly all ranks fail to evaluate, the error is raised later."""
+        """Note a missed step. Its error is raised later outside of `fit`, or if nearly all ranks have one."""
         self._has_failed = True
-        self._evaluation_error = evaluation_error or self._evaluation_error
+        self._evaluation_error = self._evaluation_error or evaluation_error
         self._states.clear_cached_results()
 
     def has_signal(self) -> bool:
@@ -89,9 +97,15 @@ class RunAgreement:
             | {key: float(group["lr"]) for key, group in groups.items()}
             | {"stop": float(trainer.should_stop or self._wants_to_stop), "failed": float(error is not None)}
             | {HAS_METRICS: float(bool(self._states.metrics))}
+            | ({STREAM_START: self._cursor.start} if self._cursor.start else {})
+            | ({} if self._outliers is None else self._outliers.name_suspects())
             | self.termination.make_claim()
             | self.requeue.make_claim()
         )
+        starts = (numbers.get(STREAM_START, 0) for numbers in rank_numbers)
+        self.stream_starts[:] = [int(start) if 0 < start < sys.maxsize else 0 for start in starts]
+        if self._outliers is not None:
+            self._outliers.read_suspects(rank_numbers[0])
         # The hooks that begin an epoch may add the first metric.
         self._sends_states = not on_step or any(numbers.get(HAS_METRICS) for numbers in rank_numbers)
         self.termination.stop_if_claimed(rank_numbers)
@@ -99,6 +113,8 @@ class RunAgreement:
         stops = self._agree_on_number(rank_numbers, "stop", "max") > 0
         self._wants_to_stop = bool(trainer.should_stop or self._wants_to_stop) and not stops
         trainer.should_stop = stops  # if one rank left the epoch alone, all others would wait for it
+        if trainer.state.fn != "fit":
+            _raise_for_missing_batches(error, rank_numbers)
         if error is not None and self._agree_on_number(rank_numbers, "failed", "min") > 0:
             raise error  # all ranks fail, so the error is in the program
         for key, group in groups.items():
@@ -119,9 +135,11 @@ class RunAgreement:
             rank_numbers = self.agreement.exchange(numbers, Topic.EVALUATION_STEP)
             self._logged.write_agreed_values(rank_numbers, on_step=True, has_failed=False)
 
-    def clear_estimates(self) -> None:
-        """Forget which numbers torchmetrics has computed, once all that may be logged of them is agreed on."""
+    def end_step_or_epoch(self) -> None:
+        """Forget which numbers were computed and logged, once all of them are agreed on."""
+        self._logged.agreed_names.clear()
         self._states.estimates.clear()
+        self.recheck.end_validation()
 
     def send_metric_states(self) -> None:
         """Send this rank's state of each metric that another rank computes. Every rank must call this."""
@@ -152,3 +170,12 @@ class RunAgreement:
                 yield
         finally:
             self._logged.is_muted = False
+
+
+def _raise_for_missing_batches(error: Exception | None, rank_numbers: list[Numbers]) -> None:
+    """End `validate` or `test` on all ranks if any has missed a batch: a score of the other samples would be wrong."""
+    if error is not None:
+        raise error
+    failed = [rank for rank, numbers in enumerate(rank_numbers) if numbers.get("failed")]
+    if failed:
+        raise ByzflowError(f"rank {failed[0]} failed in a batch, so the scores would lack samples: see its error")

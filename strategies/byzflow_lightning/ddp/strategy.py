@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from abc import ABC
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, nullcontext
 from functools import partial, wraps
 from os import PathLike
@@ -34,6 +34,7 @@ from byzflow_lightning.ddp.module_hooks import ModuleHooks
 from byzflow_lightning.ddp.reports import AuditLogger
 from byzflow_lightning.ddp.run_agreement import RunAgreement
 from byzflow_lightning.ddp.stalls.watch import StallWatch
+from byzflow_lightning.ddp.stream_cursor import StreamCursor, log_unread_tails, read_start, store_starts
 from byzflow_lightning.ddp.subclasses import convert_launcher, register_strategy_class
 from byzflow_lightning.packages import INSTALLED_PACKAGES
 from byzflow_lightning.reducer.buffers.agreement import BufferRule
@@ -81,7 +82,7 @@ class RobustRanks(Base):
         If an error ends the run, its rank writes the line itself. Ranks other than 0 then use this path or the
         Trainer's `default_root_dir`, on their own machine.
     exclude_ranks : global ranks whose gradients are ignored, such as one with corrupt data. They are rejected in each
-        step, and f stays the same. They still run, and their metrics count, except in a `fit` with "auto". They must be
+        step, and f stays the same. They still run, and their metrics count, except in `fit`. They must be
         fewer than half of the ranks. They aggregate no shard, except with FSDP.
     compare_every : steps (>= 1) between comparisons of the model replicas; None disables them. A rank whose parameters
         or optimizer state differ from the majority's is reported and repaired. Each reduction counts as a step.
@@ -94,8 +95,7 @@ class RobustRanks(Base):
         running statistics a bounded mean.
     metrics : "pooled" computes metrics over all ranks' samples, unless a callback or scheduler monitors them. "trimmed"
         makes each logged value the trimmed mean of the ranks' own values; torchmetrics that only
-        get `update` stay pooled. None is "pooled", and warns once if f > 0 and the two differ by more than chance.
-        With "auto", None pools the ranks that are neither excluded nor outliers, also for monitored metrics.
+        get `update` stay pooled. None pools all ranks that are neither excluded nor faulty, also for monitored metrics.
     exchangeable : for "auto": whether all ranks read the same shuffled data. Only then does it exclude ranks; otherwise
         it clips and reports. None asks the loaders: True if a DistributedSampler shuffles one dataset over three ranks
         or more.
@@ -129,6 +129,7 @@ class RobustRanks(Base):
     _run: RunAgreement | None = None  # from `setup` to `teardown`; never in a process that only spawns the ranks
     _backward_tracker: BackwardTracker | None = None
     _fetching: Fetching | None = None
+    _stream_starts: Sequence[int] = ()  # of the last `fit`, which keeps them up to date
     _failures: FailureHandler  # beside `_run`
 
     def __init__(
@@ -221,6 +222,7 @@ class RobustRanks(Base):
             self.reducer.attach(self.model, overlap=checks.can_overlap(trainer))
             self.reducer.load_gradient_buffers(trainer.optimizers)
             wrap_method(trainer, "save_checkpoint", partial(self._compare_and_save, trainer))
+            wrap_method(internals.get_checkpoint_connector(trainer), "dump_checkpoint", self._dump_with_stream_starts)
             wrap_method(trainer.fit_loop, "on_run_end", self._compare_and_end_fit)
             wrap_method(trainer.fit_loop.epoch_loop.automatic_optimization, "run", self._hooks.run_optimization)
             if isinstance(self.model, DistributedDataParallel):
@@ -239,6 +241,7 @@ class RobustRanks(Base):
             if self._fetching.has_asked_samplers:
                 self.reducer._rule.log_choice()
         if is_fit:
+            self._stream_starts = self._run.stream_starts
             self._start_stall_watch(trainer)
 
     def _start_stall_watch(self, trainer: Any) -> None:
@@ -261,11 +264,11 @@ class RobustRanks(Base):
 
     def _create_run_agreement(self, trainer: Any) -> RunAgreement:
         world: Any = dist.group.WORLD
-        rule = self._metric_rule or self.reducer._rule.policy.metrics
         outliers = None
         if self._metric_rule is None and self.f:
             outliers = MetricOutliers(trainer, self.f, self.reducer._rule)
-        return RunAgreement(trainer, self.f, world, self.root_device, rule, outliers)
+        cursor = StreamCursor() if self._fetching is None else self._fetching.cursor
+        return RunAgreement(trainer, self.f, world, self.root_device, self._metric_rule, outliers, cursor)
 
     def _release_fetching(self) -> None:
         if self._fetching is not None:
@@ -295,8 +298,12 @@ class RobustRanks(Base):
         too, since the other ranks need this one within it. It counts neither for gradients nor for metrics.
         """
         if self._run is None or self._run.trainer.predicting:
-            return super().batch_to_device(batch, *args, **kwargs)
-        return self._failures.move_or_repeat_batch(super().batch_to_device, batch, *args, **kwargs)
+            return self.move_batch(batch, *args, **kwargs)
+        return self._failures.move_or_repeat_batch(self.move_batch, batch, *args, **kwargs)
+
+    def move_batch(self, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        """Move a batch as Lightning does."""
+        return super().batch_to_device(batch, *args, **kwargs)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run a training step. If it fails, this rank has no gradient, and continues with the others."""
@@ -378,7 +385,7 @@ class RobustRanks(Base):
         return self._failures.run_evaluation_step(super().validation_step, *args, **kwargs)
 
     def test_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Run a test step. If it fails, this rank has no metrics of the batch."""
+        """Run a test step. If it fails, all ranks raise at the end of the test."""
         return self._failures.run_evaluation_step(super().test_step, *args, **kwargs)
 
     # Checkpoints
@@ -389,9 +396,16 @@ class RobustRanks(Base):
             self.reducer.compare_replicas()
         return save(*args, **kwargs)
 
+    def _dump_with_stream_starts(self, dump: Method, *args: Any, **kwargs: Any) -> Any:
+        checkpoint = dump(*args, **kwargs)
+        store_starts(checkpoint, self._stream_starts)
+        return checkpoint
+
     def _compare_and_end_fit(self, end_fit: Method) -> Any:
         """Heal the replicas before `on_train_end`, in which programs may change those of rank 0 alone."""
         self.reducer.compare_replicas(ends_training=True)
+        if self._fetching is not None and self._fetching.cursor.has_ended:
+            log_unread_tails(self._stream_starts)
         return end_fit()
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
@@ -426,6 +440,8 @@ class RobustRanks(Base):
         checkpoint = super().load_checkpoint(*args, **kwargs)
         if "byzflow" in checkpoint:
             self.reducer.load_state_dict(checkpoint["byzflow"])
+        if self._fetching is not None:
+            self._fetching.cursor.move_to(read_start(checkpoint))
         return checkpoint
 
     def on_exception(self, exception: BaseException) -> None:
@@ -448,8 +464,6 @@ class RobustRanks(Base):
             self._backward_tracker.release()
         if self._run is not None:
             self._audit_logger.log_verdict()
-            if self.reducer._rule.auto is None:
-                self._metric_rule = self._run.metric_rule  # a later run does not warn again
             self._run.release()
             self._failures.collectives.release()
             self._run = self._hooks.failures = self.reducer.fault_log.trainer = None

@@ -263,6 +263,10 @@ def count_suspects(fault_log: FaultLog) -> int:
     return len(fault_log._suspects)
 
 
+def list_suspects(fault_log: FaultLog) -> list[int]:
+    return list(fault_log._suspects)
+
+
 def count_unusual(fault_log: FaultLog) -> int:
     """Return the number of ranks that have recently differed, and are no suspects."""
     recent = [key for key, (step, _) in fault_log._episodes.items() if fault_log.step - step <= QUIET_STEPS]

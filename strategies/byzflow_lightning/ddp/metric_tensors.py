@@ -1,0 +1,211 @@
+"""The state of a metric of torchmetrics: how it is sent, measured, replaced and merged."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections import Counter
+from collections.abc import Callable, Mapping
+from itertools import compress, zip_longest
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from byzflow_lightning import internals
+from byzflow_lightning.reducer.agreement import mark_plausible
+from byzflow_lightning.reducer.host.copies import view_as_bytes
+from byzflow_lightning.reducer.messages import DTYPES
+
+State = dict[str, list[Tensor]]  # of a metric on one rank; an entry that is a tensor is a list of one
+EncodedTensor = tuple[str, list[int], bytes]
+# Two devices compute the same score up to this relative error.
+SCORE_TOLERANCE = 1e-3
+# Twice the samples change a total by more than this share, and a score with a bias correction by less.
+MIN_TOTAL_GROWTH = 0.05
+
+
+def has_score(metric: Any) -> bool:
+    return metric.higher_is_better is not None or isinstance(metric, sys.modules["torchmetrics"].MeanMetric)
+
+
+def _is_concatenated(metric: Any, key: str) -> bool:
+    return getattr(internals.get_reductions(metric)[key], "__name__", "") == "dim_zero_cat"
+
+
+def get_state(metric: Any) -> State:
+    """Return the entries of a metric's state that hold tensors alone. torchmetrics does not send the others either."""
+    state = {}
+    for key in internals.get_reductions(metric):
+        value = getattr(metric, key)
+        parts = value if isinstance(value, list) else [value]
+        if all(isinstance(part, Tensor) for part in parts):
+            should_join = isinstance(value, list) and parts and _is_concatenated(metric, key)
+            state[key] = [internals.get_reductions(metric)[key](parts)] if should_join else parts
+    return state
+
+
+def encode_state(state: State) -> dict[str, list[EncodedTensor]]:
+    return {key: list(map(_encode_tensor, parts)) for key, parts in state.items()}
+
+
+def _encode_tensor(tensor: Tensor) -> EncodedTensor:
+    data = view_as_bytes(tensor).cpu().numpy().tobytes() if tensor.numel() else b""
+    return str(tensor.dtype), list(tensor.shape), data
+
+
+def decode_state(message: dict[str, list[EncodedTensor]] | None, metric: Any) -> State | None:
+    """Return the state in a rank's message; None if the rank sent none, or one that does not fit the metric."""
+    if message is None or not message.keys() <= internals.get_reductions(metric).keys():
+        return None
+    if any(len(parts) != 1 for key, parts in message.items() if key not in internals.list_growing_entries(metric)):
+        return None
+    on_cpu = internals.list_growing_entries(metric) if metric.compute_on_cpu else []
+    state = {}
+    try:
+        for key, parts in message.items():
+            device = "cpu" if key in on_cpu else metric.device
+            state[key] = [_decode_tensor(*part).to(device) for part in parts]
+    except (KeyError, ValueError, RuntimeError, TypeError):
+        return None
+    return state
+
+
+def _decode_tensor(dtype: str, shape: list[int], data: bytes) -> Tensor:
+    flat = torch.frombuffer(bytearray(data), dtype=DTYPES[dtype]) if data else torch.empty(0, dtype=DTYPES[dtype])
+    return flat.view(shape)
+
+
+def list_usable_states(metric: Any, states: list[State | None], f: int) -> list[State]:
+    """Return the states of the ranks that have one. A typical state replaces each absurd one."""
+    present = {rank: state for rank, state in enumerate(states) if state is not None}
+    if not present:
+        return []
+    magnitudes = measure_states(metric, present, f)
+    return replace_by_typical_state(present, magnitudes, find_absurd_ranks(magnitudes, f))
+
+
+def measure_states(metric: Any, states: dict[int, State], f: int) -> dict[int, float]:
+    """Return the magnitude of each state; NaN if it has other entries than most."""
+    ((keys, _),) = Counter(tuple(state) for state in states.values()).most_common(1)
+    return {
+        rank: compute_magnitude(metric, state, f) if tuple(state) == keys else math.nan
+        for rank, state in states.items()
+    }
+
+
+def find_absurd_ranks(magnitudes: dict[int, float], f: int) -> set[int]:
+    """Return the ranks whose magnitude is not plausible. If all or over max(f, 1) are not, the model has diverged."""
+    absurd = magnitudes.keys() - compress(magnitudes, mark_plausible(list(magnitudes.values()), f))
+    return set() if len(absurd) == len(magnitudes) or len(absurd) > max(f, 1) else absurd
+
+
+def replace_by_typical_state(states: dict[int, State], magnitudes: dict[int, float], ranks: set[int]) -> list[State]:
+    """Return the states. Each of `ranks` gets the one with the median magnitude of the others."""
+    others = sorted(states.keys() - ranks or states, key=lambda rank: (magnitudes[rank], rank))
+    typical = states[others[(len(others) - 1) // 2]]
+    return [typical if rank in ranks else state for rank, state in states.items()]
+
+
+def compute_magnitude(metric: Any, state: State, f: int) -> float:
+    """Return the sum of the absolute values in a state.
+
+    Inf counts as 0 in a running maximum or minimum, which starts there. With f = 0, NaN and Inf count as 0 in lists of
+    samples.
+    """
+    magnitude = 0.0
+    for key, parts in state.items():
+        is_extreme = getattr(internals.get_reductions(metric)[key], "__name__", "") in ("dim_zero_max", "dim_zero_min")
+        for part in parts:
+            values = part.detach().cpu()
+            if values.is_complex():
+                values = values.abs()
+            values = values.double().abs()
+            if key in internals.list_growing_entries(metric) and not f:
+                values = values.nan_to_num(0, 0)
+            if is_extreme:
+                values = values.nan_to_num(math.nan, 0)
+            magnitude += float(values.sum())
+    return magnitude
+
+
+def compute_merged(metric: Any, compute: Callable[[], Any], states: list[State]) -> Any:
+    """Return the result of a metric for the states of several ranks, merged as torchmetrics does.
+
+    The metric holds the merged state only during this call, and then gets its own back.
+    """
+    saved = {key: getattr(metric, key) for key in states[0]}
+    try:
+        for key, original in saved.items():
+            reduce = internals.get_reductions(metric)[key]
+            parts = [state[key] for state in states]
+            merged: Any = [part for row in zip_longest(*parts) for part in row if part is not None]
+            if not isinstance(original, list):
+                merged = torch.stack(merged)
+            elif not merged and _is_concatenated(metric, key):
+                merged = [torch.empty(0, device=metric.device, dtype=metric.dtype)]
+            if reduce is not None and len(merged) > 0:
+                merged = reduce(merged)
+            setattr(metric, key, merged)
+        count = internals.count_updates(metric) or len(states) - 1  # no warning if only this rank has no samples
+        return internals.compute_without_sync(metric, compute, count)
+    finally:
+        for key, original in saved.items():
+            setattr(metric, key, original)
+
+
+def flatten_result(result: Any) -> Tensor:
+    """Return all real numbers of a result as one vector on the host."""
+    if isinstance(result, Mapping):
+        result = list(result.values())
+    if isinstance(result, tuple | list) and result:
+        return torch.cat([flatten_result(part) for part in result])
+    if isinstance(result, Tensor | int | float):
+        return torch.as_tensor(result, device="cpu").detach().real.flatten().double()
+    return torch.zeros(0, dtype=torch.float64, device="cpu")
+
+
+def is_total(metric: Any, once: Tensor, twice: Tensor) -> bool:
+    """Return whether a result grows with the samples, from its numbers for some samples and for each of them twice."""
+    if once.shape != twice.shape:  # it lists the samples
+        return False
+    if "indexes" in internals.list_growing_entries(metric):  # a retrieval metric would repeat documents within a query
+        return False
+    is_same = twice.isclose(once, MIN_TOTAL_GROWTH, 0, equal_nan=True)
+    if is_same.all():
+        return False
+    if internals.list_growing_entries(metric):  # repeated samples also change a clustering's score, but less evenly
+        return bool((is_same | twice.isclose(2 * once, SCORE_TOLERANCE, 0)).all())
+    return True
+
+
+def average_states(metric: Any, states: list[State]) -> State:
+    """Return the state of an average rank: the mean of each sum, and the first rank's other entries."""
+    average = dict(states[0])
+    for key, parts in states[0].items():
+        is_sum = getattr(internals.get_reductions(metric)[key], "__name__", "") == "dim_zero_sum"
+        if is_sum and key not in internals.list_growing_entries(metric):
+            mean = torch.stack([state[key][0] for state in states]).sum(0) / len(states)
+            is_count = mean.dtype != parts[0].dtype
+            average[key] = [mean.round().to(parts[0].dtype) if is_count else mean]
+    return average
+
+
+def is_undefined(metric: Any, states: list[State], numbers: Tensor) -> bool:
+    """Return whether the result of these states is 0 / 0. For labels of one class, torchmetrics reports that as 0."""
+    if not len(numbers) or numbers.nan_to_num().any():
+        return False
+    if numbers.isnan().all():  # NaN in a state means that the model has diverged
+        return all(math.isfinite(compute_magnitude(metric, state, 1)) for state in states)
+    if metric.higher_is_better is False:  # an error of 0
+        return False
+    entries: dict[str, list[Any]] = {key: [part for state in states for part in state[key]] for key in states[0]}
+    if "target" in entries:
+        return len({label for part in entries["target"] for label in part.unique().tolist()}) < 2
+    counts = []  # of positive labels, and of negative ones
+    if entries.keys() >= {"tp", "fn", "tn", "fp"}:
+        counts = [entries["tp"] + entries["fn"], entries["tn"] + entries["fp"]]
+    elif "confmat" in entries:
+        matrices = [part[None, None] if part.ndim < 2 else part for part in entries["confmat"]]
+        counts = [[part[..., 1:, :] for part in matrices], [part[..., :1, :] for part in matrices]]
+    return any(not any(map(Tensor.any, parts)) for parts in counts)
