@@ -129,16 +129,6 @@ def test_setups_whose_replicas_would_diverge_are_refused(loop_reports, case, mes
     assert re.search(message, loop_reports["refusals"][case])
 
 
-def assert_results_of_both_versions(runs, old, new, figures):
-    """No option gives the figure of 0.2 and one warning; each option gives its release's figure, and none."""
-    (warning,) = runs["None"]["warnings"]
-    assert f"='{old}'" in warning
-    assert f"='{new}'" in warning
-    assert runs[old] == {"result": pytest.approx(figures[0], rel=1e-4), "warnings": []}
-    assert runs[new] == {"result": pytest.approx(figures[1], rel=1e-4), "warnings": []}
-    assert runs["None"]["result"] == runs[new]["result"]
-
-
 @pytest.mark.parametrize(
     ("change", "figures"),
     [
@@ -161,14 +151,12 @@ def test_the_median_of_a_buffer_is_an_option(loop_reports):
     assert loop_reports["upgrades"]["buffer"] == {"None": 2, "select": 2, "median": 4}
 
 
-def test_buffers_and_metrics_have_the_results_of_both_versions(loop_reports):
+def test_trimmed_metrics_are_an_option(loop_reports):
     runs = loop_reports["upgrades"]
-    assert_results_of_both_versions(
-        runs["sum"], "trimmed", "pooled", ({"level": 0, "sum": 6}, {"level": 0, "sum": 5.7})
-    )
-    assert_results_of_both_versions(
-        runs["torchmetrics"], "trimmed", "pooled", ({"level": 0, "mean": 2}, {"level": 0, "mean": 1.9})
-    )
+    for use, name, trimmed, pooled in (("sum", "sum", 6, 5.7), ("torchmetrics", "mean", 2, 1.9)):
+        results = {rule: run["result"][name] for rule, run in runs[use].items()}
+        assert results == pytest.approx({"None": pooled, "pooled": pooled, "trimmed": trimmed}, rel=1e-4)
+        assert [run["warnings"] for run in runs[use].values()] == [[], [], []]
     assert runs["update"] == pytest.approx(1.9)
 
 
@@ -194,12 +182,12 @@ def test_sums_counts_and_scores_are_exact_without_an_attack(evaluation_reports):
 
 @pytest.mark.parametrize("feed", METRIC_SOURCES)
 def test_a_malicious_rank_neither_stops_the_run_nor_chooses_its_checkpoint(evaluation_reports, feed):
-    """The confusion matrix beside the monitored metric counts all samples, unless that metric comes from it."""
+    """The confusion matrix beside the monitored metric gets a typical rank's samples in place of the invented ones."""
     assert evaluation_reports["steered"][feed] == {
         "epochs": 4,
         "best": "epoch=2.ckpt",
         "score": 27 if feed == "sum" else 0.9,
-        "samples": 2700 if feed == "derived" else 920,
+        "samples": 30,
     }
 
 

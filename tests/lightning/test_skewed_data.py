@@ -7,7 +7,7 @@ import torch
 from byzflow_lightning.reducer.buffers.statistics_mean import MAX_GAP_RATIO, StatisticsMean
 from tests.lightning.shared_ranks import run_scenario_once
 from tests.lightning.twins.skewed import EPOCHS, FAULTS, INPUT_FAULTS, collect_metric_report, make_skewed_features
-from tests.tiers import weekly_case, weekly_except
+from tests.tiers import weekly_except
 
 
 def run_training(setting="auto", fault=None):
@@ -36,16 +36,16 @@ def average_variances(ranks):
 
 
 @pytest.mark.slow
-def test_healthy_ranks_get_the_metrics_and_the_checkpoint_of_plain_ddp():
+@pytest.mark.parametrize("name", ["auto", "named"])
+def test_healthy_ranks_get_the_metrics_and_the_checkpoint_of_plain_ddp(name):
     plain = run_training("plain")
     assert min(plain["metrics"][name] for name in ("auroc", "mrr")) > 0.9
-    assert run_training("auto") == plain | {"metrics": pytest.approx(plain["metrics"], rel=1e-5)}
+    assert run_training(name) == plain | {"metrics": pytest.approx(plain["metrics"], rel=1e-5)}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["pooled", weekly_case("named")])
-def test_an_option_or_a_named_aggregator_trims_monitored_scores(name):
-    assert (run_training(name)["metrics"]["auroc"], run_training(name)["best"]) == (0, "epoch=0.ckpt")
+def test_an_option_trims_monitored_scores():
+    assert (run_training("pooled")["metrics"]["auroc"], run_training("pooled")["best"]) == (0, "epoch=0.ckpt")
 
 
 @pytest.mark.slow
@@ -59,9 +59,9 @@ def test_corrupt_validation_data_are_left_out_with_a_warning(fault):
 
 
 @pytest.mark.slow
-def test_a_rank_that_claims_perfect_predictions_moves_the_accuracy_by_its_share():
+def test_a_rank_that_claims_perfect_predictions_is_left_out():
     honest = run_training(fault="absent")["metrics"]["accuracy"]
-    assert run_training(fault="perfect")["metrics"]["accuracy"] == pytest.approx(honest + (1 - honest) / 3)
+    assert run_training(fault="perfect")["metrics"]["accuracy"] == pytest.approx(honest)
 
 
 @pytest.mark.slow
