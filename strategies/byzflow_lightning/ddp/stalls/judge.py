@@ -278,7 +278,7 @@ class Judge:
             member.end_request()
             return
         states = {post.state for post in member.posts.values()}
-        if states == {"error"} and not member.is_isolated:
+        if states == {"error"} and self._last_step.can_save_jointly and not member.is_isolated:
             member.ask("save", outcome="common error", saver=None)
             return
         missing = self._find_missing_ranks(silent, has_stalled=is_timeout or idle_s >= member.answer_s)

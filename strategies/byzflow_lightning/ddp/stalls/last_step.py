@@ -232,6 +232,11 @@ class LastStep:
         filesystem.mv(target + suffix, target)
         log.warning("rank %d has saved the first %d steps in %s", rank, checkpoint["global_step"], path)
 
+    @property
+    def can_save_jointly(self) -> bool:
+        """Whether Lightning calls `OnExceptionCheckpoint` on the ranks after an error."""
+        return not internals.is_spawned_rank(self._trainer)
+
     def forget(self) -> None:
         self._copy = StateCopy(self._trainer.strategy.root_device)
 

@@ -141,8 +141,6 @@ def _copy_nested(state: Any, copy_tensor: Callable[[Place, Tensor], Any]) -> Any
     copies: dict[Any, Any] = {}
 
     def visit(place: Place, value: Any) -> Any:
-        if isinstance(value, CONSTANT_TYPES):
-            return value
         if isinstance(value, Tensor):
             if type(value) not in (Tensor, torch.nn.Parameter) or value.layout != torch.strided or value.is_quantized:
                 return value.detach().clone()
@@ -150,6 +148,8 @@ def _copy_nested(state: Any, copy_tensor: Callable[[Place, Tensor], Any]) -> Any
             if key not in copies:
                 copies[key] = copy_tensor(place, value)
             return copies[key]
+        if isinstance(value, CONSTANT_TYPES):
+            return value
         if isinstance(value, dict):
             result = copy(value)  # a module's state dict has attributes
             for name, entry in value.items():
