@@ -21,6 +21,16 @@ def test_another_encoding_is_refused_until_it_is_named(tmp_path, encoding):
     assert load_split(load_site_config(file, f"data.encoding={encoding}")).description.columns[1].words == TOWNS
 
 
+@pytest.mark.parametrize("other", ["utf-8", "utf-8-sig"])
+def test_a_named_code_page_garbles_no_table_in_utf_8(tmp_path, other):
+    (tmp_path / "a.csv").write_bytes(TABLE.encode("cp1250"))
+    (tmp_path / "b.csv").write_bytes(TABLE.encode("ascii", "ignore"))
+    load_split(load_site_config(tmp_path, "data.encoding=cp1250"))
+    (tmp_path / "c.csv").write_bytes(TABLE.replace("Łomża", "Kraków").encode(other))
+    with pytest.raises(SpecError, match=r"c\.csv is UTF-8 text, and not cp1250"):
+        load_split(load_site_config(tmp_path, "data.encoding=cp1250"))
+
+
 def test_utf_16_without_a_mark_or_an_accent_is_refused(tmp_path):
     (tmp_path / "a.csv").write_bytes(TABLE.encode("ascii", "ignore").decode().encode("utf-16-le"))
     with pytest.raises(SpecError, match="is not UTF-8"):
