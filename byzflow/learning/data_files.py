@@ -31,7 +31,13 @@ from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_un
 from byzflow.learning.description.schema import Description, Input, Label, fold_name, join_words
 from byzflow.learning.description.screening import Screen, format_doubt, format_warnings
 from byzflow.learning.description.site_tables import describe_sites, has_sites, name_groups
-from byzflow.learning.person_split import Indices, are_numbered_at_each_site, number_people, split_by_person
+from byzflow.learning.person_split import (
+    Indices,
+    are_numbered_at_each_site,
+    count_shared_people,
+    number_people,
+    split_by_person,
+)
 from byzflow.learning.readers.columns import format_reason
 from byzflow.learning.readers.dispatch import read_samples
 from byzflow.learning.samples import EACH_ROW, Numbers, ReadOptions, Samples, Words
@@ -155,6 +161,8 @@ def _read_cached(
         _check_columns(path, description, samples, findings, test_findings, screen)
     if test is None:
         _warn_of_people_in_both_sets(path, samples, rows, test_rows, options)
+    elif not options.splits_rows:
+        _warn_of_people_in_test_files(path, screen.get_person_column(), options)
     for name, count in test_findings.missing.items():
         findings.missing[name] += count
     labels = torch.cat([y, test_y])
@@ -222,6 +230,20 @@ def _warn_of_people_in_both_sets(
         step = "a site needs two people to test on one of them"
     if np.isin(people[test_rows], people[rows]).any():
         _warn_once(f"{path}: the same people are in the training and test sets, so metrics may be too good: {step}")
+
+
+def _warn_of_people_in_test_files(path: Path, person: str, options: ReadOptions) -> None:
+    if person in ("", EACH_ROW):
+        return
+    try:
+        train, test = read_raw(path, replace(options, keep=(person,)))
+    except DataError:  # a test file needs no ids
+        return
+    if test is not None and (count := count_shared_people(train, test)):
+        _warn_once(
+            f"{path}: {count:,} people of the test files are also in the training files, so metrics may be too good: "
+            'move their rows, or set data.split = "rows" if that is intended'
+        )
 
 
 def _infer_description(

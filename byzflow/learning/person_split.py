@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from byzflow.learning.description.people import Key, is_discrete
 from byzflow.learning.description.schema import fold_name
 from byzflow.learning.partitions import hold_out
+from byzflow.learning.readers.cells import MISSING
 from byzflow.learning.samples import Numbers, Samples
 
 log = logging.getLogger("byzflow.data")
@@ -50,7 +51,20 @@ def are_numbered_at_each_site(people: Indices, samples: Samples) -> bool:
     ids_by_site = sorted((people[sites == site] for site in range(sites.max() + 1)), key=len)
     if not all(np.isin(smaller, larger).all() for smaller, larger in pairwise(ids_by_site)):
         return False
-    return not Key("", Numbers(people)).is_followed_by(samples.labels)
+    return not Key("", Numbers(people)).is_related_to(samples.labels)
+
+
+def count_shared_people(train: Samples, test: Samples) -> int:
+    """Return how many ids in the one `kept` column of a test set are in the training set; at their site, if known."""
+    trained = _list_ids_with_sites(train)
+    trained |= {(id, "") for id, _ in trained}
+    return len(_list_ids_with_sites(test) & trained)
+
+
+def _list_ids_with_sites(samples: Samples) -> set[tuple[str, str]]:
+    (cells,) = samples.kept.values()
+    sites = [""] * len(cells) if samples.groups is None else samples.groups.tolist()
+    return {(id.casefold(), site) for id, site in zip(map(str.strip, cells), sites, strict=True) if id not in MISSING}
 
 
 def split_by_person(

@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import subprocess
 import sys
 
@@ -97,6 +98,38 @@ print(load_file({str(file)!r}, label="outcome", options=ReadOptions(person="pati
     command = [sys.executable, "-c", program]
     first, second = (subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": seed}) for seed in "12")
     assert first == second
+
+
+@pytest.mark.parametrize(("share_of_ill", "changes"), [(0.5, 0.05), (0.5, 0.25), (0.1, 0.03)])
+def test_people_who_return_each_year_are_held_out_although_some_labels_change(tmp_path, share_of_ill, changes):
+    rng = random.Random(0)
+    is_ill = [rng.random() < share_of_ill for _ in range(120)]
+    columns = {"patient_id": lambda row: f"P{row:04}", "age": lambda row: 20 + row / 4}
+    for year in (2019, 2020, 2021):
+        write_site_csv(
+            tmp_path / f"{year}.csv", 120, **columns, outcome=lambda row: is_ill[row] ^ (rng.random() < changes)
+        )
+    split = load_split(load_site_config(tmp_path, "data.partition=column:file"))
+    assert not collect_distinct_ages(split.train_x) & collect_distinct_ages(split.test_x)
+
+
+@pytest.mark.parametrize(
+    ("test_file", "first_id", "settings", "count"),
+    [
+        ("north_test", 10, [], 10),
+        ("north_test", 10, ["data.person=patient_id"], 10),
+        ("north_test", 10, ["data.split=rows"], 0),
+        ("north_test", 20, [], 0),  # these numbers are other people at another site
+        ("test", 35, [], 5),
+    ],
+)
+def test_people_in_training_and_test_files_are_reported(tmp_path, caplog, test_file, first_id, settings, count):
+    outcome = {"outcome": lambda row: "" if row == 3 else row % 2}
+    write_site_csv(tmp_path / "north.csv", 40, patient_id=lambda row: f"P{row // 2}", **outcome)
+    write_site_csv(tmp_path / "south.csv", 80, patient_id=lambda row: f"P{row // 2}", **outcome)
+    write_site_csv(tmp_path / f"{test_file}.csv", 30, patient_id=lambda row: f"P{first_id + row // 2}", **outcome)
+    load_split(load_site_config(tmp_path, "data.partition=column:file", *settings))
+    assert re.findall(r"(\d+) people of the test files", caplog.text) == ([str(count)] if count else [])
 
 
 def test_people_with_one_row_keep_the_split_of_rows(tmp_path, caplog):

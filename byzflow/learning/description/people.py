@@ -26,6 +26,8 @@ MAX_PAIRS = 2000
 MIN_AGREEMENT = 0.9  # cells of a person may have typing errors
 # With fewer, two columns agree by chance.
 MIN_EXPECTED_DIFFERENCES = 8
+# In standard errors. It is low, because a relation by chance only changes which rows are held out.
+MIN_RELATED_ERRORS = 2.0
 MIN_TWIN_SHARE = 0.8  # two people may have one name or birthday
 
 
@@ -107,6 +109,16 @@ class Key:
         if expected_differences < MIN_EXPECTED_DIFFERENCES:
             return False
         return bool(np.count_nonzero(first != second) <= (1 - MIN_AGREEMENT) * expected_differences)
+
+    def is_related_to(self, column: Column) -> bool:
+        """Return whether rows with one value of this key agree in a column more often than by chance."""
+        first, second = self._select_pairs(column)
+        values, codes = np.unique([first, second], return_inverse=True)
+        p, q = (np.bincount(side, minlength=len(values)) / max(1, len(first)) for side in codes.reshape(2, -1))
+        chance = p @ q
+        variance = max(0.0, float(chance + chance**2 - (p * q) @ (p + q)))  # of one pair, as for Cohen's kappa
+        excess = np.count_nonzero(first == second) - len(first) * chance
+        return bool(excess > MIN_RELATED_ERRORS * np.sqrt(len(first) * variance))
 
     def is_twin(self, other: Key) -> bool:
         """Return whether another column follows this one, and has about as many different values."""

@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -229,6 +230,7 @@ def to_samples(table: Table, files: Mapping[Path, str]) -> Samples:
             for name, column in inputs.items():
                 inputs[name] = select_rows(column, labelled)
             hidden = {name: select_rows(column, labelled) for name, column in hidden.items()}
+            table.kept = {name: [*compress(cells, labelled)] for name, cells in table.kept.items()}
             labels, groups = select_rows(labels, labelled), None if groups is None else select_rows(groups, labelled)
             images = None if images is None else images[labelled]
     samples = _build_samples(table, labels, groups, images, inputs, unused, hidden)

@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from itertools import compress
 from pathlib import Path
 
 from byzflow.errors import DataError, SpecError, sanitize_line
@@ -257,6 +258,7 @@ def _drop_unlabelled(test: Samples, train: Samples) -> Samples | None:
         test,
         labels=select_rows(test.labels, rows),
         columns={name: select_rows(column, rows) for name, column in test.columns.items()},
+        kept={name: [*compress(cells, rows)] for name, cells in test.kept.items()},
         array=None if test.array is None else test.array[rows],
         groups=None if test.groups is None else test.groups[rows],
         notes=(*test.notes, f"{len(rows) - rows.sum():,} test samples with the label -1 are not used"),
