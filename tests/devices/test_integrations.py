@@ -45,9 +45,12 @@ def make_trainer_options(on_gpu):
 def loss_devices(monkeypatch):
     """The devices on which losses were computed."""
     used_devices, cross_entropy = set(), nn.functional.cross_entropy
-    monkeypatch.setattr(
-        nn.functional, "cross_entropy", lambda x, *rest: used_devices.add(x.device) or cross_entropy(x, *rest)
-    )
+
+    def note_device(scores, *args, **kwargs):
+        used_devices.add(scores.device)
+        return cross_entropy(scores, *args, **kwargs)
+
+    monkeypatch.setattr(nn.functional, "cross_entropy", note_device)
     with silence_lightning():
         yield used_devices
 
@@ -62,6 +65,7 @@ def make_client_app(on_gpu, **options):
         module=lambda context: make_validating_module(net=make_batch_norm_network(), adam=True),
         datamodule=lambda context: make_datamodule(context.node_config["partition-id"] % 3, shuffle=True),
         trainer=lambda context: make_trainer_options(on_gpu) | {"max_steps": 2, "num_sanity_val_steps": 0},
+        seed=0,
         **options,
     )
 

@@ -11,8 +11,7 @@ from torch import nn
 
 from byzflow_lightning import RobustReducer
 from byzflow_lightning.reducer import messages, rendezvous
-from byzflow_lightning.reducer.buffers import agreement as buffers
-from byzflow_lightning.reducer.buffers import flat_parts
+from byzflow_lightning.reducer.buffers import flat_parts, gathered_buffers
 from byzflow_lightning.reducer.buffers.statistics_mean import StatisticsMean
 from tests.lightning.rank_training import disable_local_links, get_rank, get_world_size, is_equal_on_all_ranks
 from tests.lightning.ranks import silence_logs
@@ -53,6 +52,8 @@ def train(reducer, module, steps=range(STEPS), fault=keep_inputs, before_step=No
             before_step(module, step)
         model(step, fault).backward()
         model.zero_grad()
+    for agreement in reducer.buffer_agreements:  # with f = 0, the next forward pass would do that
+        agreement.prepare_saving()
     return torch.cat([buffer.float().flatten() for buffer in module.buffers()])
 
 
@@ -124,7 +125,7 @@ def measure_last_step(aggregator, f):
         mock.patch.object(messages, "transpose_on_host", record(messages.transpose_on_host, (n - 1) / n)),
         mock.patch.object(messages, "gather_on_host", record(messages.gather_on_host, n - 1)),
         mock.patch.object(flat_parts, "gather_on_host", record(flat_parts.gather_on_host, n - 1)),
-        mock.patch.object(buffers, "gather_on_host", record(buffers.gather_on_host, n - 1)),
+        mock.patch.object(gathered_buffers, "gather_on_host", record(gathered_buffers.gather_on_host, n - 1)),
     ):
         statistics = train(RobustReducer(aggregator, f), Norms(), range(4), before_step=start_step)
     return [len(sizes) - 1, sum(sizes) / statistics.nbytes]  # one call precedes the forward pass

@@ -73,9 +73,9 @@ def test_a_faulty_rank_does_not_spoil_a_codebook(way, fault):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["automatic", "manual"])
-def test_a_slightly_wrong_codebook_of_rank_0_is_neither_saved_nor_returned(way):
-    final_errors, saved_errors = call_on_ranks(4, jobs.spoil_codebook, way, 0, ALWAYS, 1.08)
+@pytest.mark.parametrize(("way", "rank"), [("automatic", 0), ("manual", 0), ("manual", 2)])
+def test_a_slightly_wrong_codebook_is_neither_saved_nor_returned(way, rank):
+    final_errors, saved_errors = call_on_ranks(4, jobs.spoil_codebook, way, rank, ALWAYS, 1.08)
     assert max(final_errors + saved_errors) < 0.12  # one wrong step adds 0.16
 
 

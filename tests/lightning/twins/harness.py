@@ -164,6 +164,8 @@ def compare_with_baseline(program, kind, folder, fault, bad_rank):
         program, kind, folder / "attacked", lambda: [robust], fault if get_rank() == bad_rank else None
     )
     shared = {key: attacked[key] for key in ("weights", "buffers", "decisions", "metrics")}
+    if kind == "fsdp":  # as without byzflow, each rank keeps its own
+        del shared["buffers"]
     for metrics in shared["metrics"].values():
         metrics.pop("first_rank", None)
     rank_results = gather_from_ranks((list_differences(plain, mean, f"rank {get_rank()}", program.tolerance), shared))
