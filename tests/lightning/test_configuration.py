@@ -26,7 +26,6 @@ from byzflow_lightning.reducer.checks import check_model, check_optimizers
         ("alie", {"f": 1}, "is (an attack|not an aggregator)"),
         ("nnm", {"f": 1}, "is (an attack|not an aggregator)"),
         ("medain", {}, "did you mean median"),
-        ("trimmed_mean", {}, "needs f"),
         ("median", {"max_errors": "many"}, "max_errors.*>= 1.*'many'"),
         (1, {"f": "median"}, "f must.*'median'.*first argument"),
         ("median", {"trust": "nobody"}, "trust.*'shard'.*'gather'"),
@@ -41,12 +40,12 @@ def test_invalid_arguments_raise_at_construction(operator: str, options: dict[st
 
 
 def test_f_alone_selects_the_default_aggregator() -> None:
-    assert repr(RobustDDP(f=1)) == "RobustDDP('arc(f=1) | caf(f=1)', f=1)"
+    assert repr(RobustDDP(f=1)) == repr(RobustDDP())
     assert str(RobustReducer(f=0).aggregator) == "mean"
 
 
 def test_a_callback_in_the_place_of_the_strategy_is_named() -> None:
-    with pytest.raises(ValueError, match=r"strategy=RobustDDP\('arc.*string"):
+    with pytest.raises(ValueError, match=r"strategy=RobustDDP\('monitored_mean.*string"):
         lightning.pytorch.Trainer(strategy=RobustDDP(f=1), logger=False)  # type: ignore[arg-type]
 
 

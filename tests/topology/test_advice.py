@@ -120,7 +120,7 @@ def test_a_run_warns_where_f_neighbours_weigh_too_much_for_ios(caplog: pytest.Lo
     nodes = [*map(FixedModelNode, range(10))]
     Federation(nodes, "k_regular:6", "ios", f=2)
     assert not caplog.text
-    Federation(nodes, "k_regular:4", f=2)
+    Federation(nodes, "k_regular:4", "ios", f=2)
     assert re.search(r"ios\(f=2\): .*a third", caplog.text)
 
 
