@@ -120,7 +120,7 @@ def test_auto_is_stored_as_the_aggregator_of_each_kind_of_task(stubbed_training_
     expected |= {("gossip", rule) for rule in ("gossip", "ios", "nnm | trimmed_mean", ADVISED["gossip"])}
     assert {(run["group"], run["aggregator"]) for run in runs} == expected
     report = benchmark_drawn_tasks("auto").stdout
-    assert all(f'`{name}` (`"auto"`)' in report for name in ("screened_mean", "screened_gossip"))
+    assert all(f'`{name}` (`"auto"`)' in report for name in ("adaptive_mean", "screened_gossip"))
 
 
 def test_a_column_counts_only_the_tasks_that_have_its_cases(stubbed_training_calls, monkeypatch):
