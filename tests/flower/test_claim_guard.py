@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 
 import numpy as np
 import pytest
@@ -80,11 +81,12 @@ def test_a_count_in_the_metrics_stays_in_proportion_to_the_examples(api, example
 @pytest.mark.sweep(quick=3)
 @on_both_apis
 @pytest.mark.parametrize("value", [1e9, -1e308, math.nan, math.inf])
-def test_a_false_value_is_named_and_medians_withstand_it(api, value, caplog):
+def test_an_extreme_value_is_named_and_clipped(api, value, caplog):
     lie = [(100, {"accuracy": value, "correct": 90})]
-    run_and_get_eval_metrics(api, lie, f=1)
+    mean = value if math.isnan(value) else 0.9  # an honest site may report NaN too, so the function decides
+    assert run_and_get_eval_metrics(api, lie, f=1)["mean"] == pytest.approx(mean, nan_ok=True)
     assert list_logged_nodes(caplog) == ["1"]
-    assert "median of its finite values" in caplog.text
+    assert ("skip NaN" if math.isnan(value) else 'function_metrics="raw"') in caplog.text
     assert run_and_get_eval_metrics(api, lie, f=1, function_metrics="median") == pytest.approx(
         {"total": 700, "mean": 0.9, "ratio": 0.9}
     )
@@ -127,6 +129,11 @@ def cap_claims(claims, f=1):
     guard.f = f
     keyed = [{("n",): examples} | {(name,): value for name, value in metrics.items()} for examples, metrics in claims]
     return [list(values.values()) for values in guard.cap_claims(range(len(claims)), keyed, ("n",))]
+
+
+def test_an_unusual_id_stays():
+    claims = [(100, {"client-id": number}) for number in (1, 2, 3, 4, 4711)]
+    assert cap_claims(claims)[-1] == [100, 4711]
 
 
 def test_a_liar_gains_nothing_if_honest_clients_are_missing():
@@ -177,7 +184,7 @@ def test_a_subclass_lists_its_sites_and_reports_the_clipped_mean(f, accuracy, ca
 )
 def test_a_subclass_gets_no_implausible_number(lie, f, expected, caplog):
     assert run_with_site_accuracies((lie, *ACCURACIES[1:]), f=f)["state"]["table"][0] == pytest.approx([0, expected])
-    assert "'accuracy' of node 1 clipped" in caplog.text
+    assert re.search("'accuracy' of node 1 clipped|node 1 .*'accuracy'.* clipped", caplog.text)
 
 
 def test_a_subclass_that_computes_the_result_itself_gets_clipped_numbers(caplog):

@@ -78,6 +78,14 @@ def test_a_fifth_cannot_move_a_score_out_of_the_honest_range(strategy, count, li
     assert 0.6 + 0.04 < score < 0.8 - 0.04  # their counts buy them less than half of the weight
 
 
+@pytest.mark.sweep(quick=2)
+@pytest.mark.parametrize("count", [1, 10**12])
+@pytest.mark.parametrize("lie", [1e308, -1e308, 7.9, math.inf])
+def test_a_fifth_moves_the_mean_of_a_metric_function_by_a_bounded_amount(count, lie):
+    sites = [(count, lie)] * 2 + [(100, score) for score in np.linspace(0.6, 0.8, CLIENTS - 2).tolist()]
+    assert 0.6 < report_score(STRATEGIES["function"], sites, "auto") < (3 if lie == 7.9 else 0.8)
+
+
 def run_with_liars(strategy, clients, liars, rounds=1, factor=1):
     """Return the last scores of training and evaluation. Liars multiply their updates by `factor`."""
 

@@ -1,4 +1,4 @@
-"""Each client's own values for the app's code, with a cap on numbers of examples and a warning of extreme values.
+"""Each client's own values for the app's code, with a cap on numbers of examples and on extreme values.
 
 The app's metric function may log or store its arguments, so it is never called for a trial. The guard judges by the
 two usual results: the weighted mean of a metric, or the sum of a count divided by the number of examples.
@@ -20,10 +20,13 @@ from byzflow_flower.robust.claims import (
     MAX_OWN_FACTOR,
     Claims,
     as_float,
+    clip_numbers,
     compute_finite_mean,
+    has_nan,
     list_numeric_claims,
     protect_claims,
 )
+from byzflow_flower.robust.identities import IDENTITY_KEY
 
 logger = getLogger("flwr")  # Flower's own
 Floats = NDArray[np.float64]
@@ -62,9 +65,9 @@ class ClaimGuard:
     def cap_claims(
         self, nodes: Sequence[int], claims: Sequence[Claims], examples_key: Any, warn: Warn | None = None
     ) -> list[Claims]:
-        """Return the claims, cut by `cap_weights` if that changes a mean much, and name clients with extreme values.
+        """Return the claims, cut by `cap_weights` if that changes a mean much, and with extreme values clipped.
 
-        Only numbers of examples are cut, and the counts that grew with them. Extreme values stay, and get a warning.
+        Numbers of examples are cut with the counts that grew with them. Each change gets a warning.
         A client without a cut keeps its own object. `warn` takes the warnings in place of `warn_once`.
         """
         warn = warn or self.warn_once
@@ -97,11 +100,19 @@ class ClaimGuard:
         weights = np.where(examples <= declared, np.minimum(examples, common_cap), examples)
         for metric in metrics:
             for client in metric.find_extreme_clients(examples, weights, f):
+                reported = [capped[other][metric.key] for other in metric.clients]
+                row = metric.clients.index(client)
+                capped[client] = {**capped[client], metric.key: clip_numbers(reported, f)[row]}
+                effect = (
+                    'Your code gets it clipped. If you trust the clients, pass function_metrics="raw", or '
+                    'strategy_metrics="own" for a step of your strategy'
+                )
+                if has_nan(capped[client][metric.key]):
+                    effect = "If your code averages this metric, let it skip NaN"
                 warn(
                     (nodes[client], metric.key),
                     f"node {nodes[client]} alone changes the mean of {metric.key[-1]!r:.40} much: it reports "
-                    f"{_format_numbers(claims[client][metric.key])}. If your code averages this metric, use the "
-                    "median of its finite values instead",
+                    f"{_format_numbers(claims[client][metric.key])}. {effect}",
                 )
         return capped
 
@@ -154,7 +165,7 @@ class _Metric:
 
         The result holds indices of claims. `weights` weigh the mean, and `examples` turn a count into a rate.
         """
-        if len(self.clients) <= 2 * f:
+        if len(self.clients) <= 2 * f or IDENTITY_KEY.fullmatch(str(self.key[-1])):
             return []
         examples = examples[self.clients]
         weights = weights[self.clients]

@@ -82,6 +82,17 @@ def protect_claims(
     return protected
 
 
+def clip_numbers(reported: Sequence[Any], f: int) -> list[Any]:
+    """Return numbers or lists within the range without the f lowest and f highest. NaN, a missing number, stays."""
+    numbers = np.array([list(map(as_float, _as_list(value))) for value in reported])
+    low, high = _find_honest_range(_as_matrix(reported), f)
+    return [_cast_like(reported, row) for row in np.where(np.isnan(low), numbers, numbers.clip(low, high))]
+
+
+def has_nan(value: Any) -> bool:
+    return any(math.isnan(as_float(item)) for item in _as_list(value))
+
+
 def omit_metric(metrics: Claims, name: str) -> dict[Any, Any]:
     return {key: value for key, value in metrics.items() if key != name}
 
