@@ -1,10 +1,9 @@
 """Compare real `GossipPeer`s with the weighted mean and with `RobustServer`, on the same federations.
 
-    python -m benchmarks.accuracy.gossip_peers [--seed 1] [--count 12] [--three] [--json]
+    python -m benchmarks.accuracy.gossip_peers [--seed 1] [--count 12] [--json]
 
 Each federation has equal or unequal sites, and is trained healthy, with a fifth of its sites faulty, and with a larger
 minority that is grossly faulty. The peers are threads, on loopback. All methods get the sizes where these differ.
-With --three, each federation has three equal sites instead, of which one may reverse its updates.
 """
 
 from __future__ import annotations
@@ -19,8 +18,6 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import replace
-from itertools import product
 from statistics import fmean
 from typing import Any
 
@@ -43,9 +40,6 @@ MEAN, SERVER, PEER, NO_SIZES, SCREENED = METHODS = (
     "without `sizes`",
     "`screened_gossip`",
 )
-AS_RING = "`adaptive_gossip`"
-FAULTS_OF_THREE = "", "updates times -1"
-SKEWS_OF_THREE = 100.0, 0.5, 0.1
 MAX_LOSS_POINTS = 2
 
 
@@ -168,45 +162,7 @@ def format_results(runs: Sequence[dict[str, Any]]) -> str:
     )
 
 
-def compare_three_peers(seed: int, index: int, alpha: float, fault: str) -> dict[str, Any]:
-    """Return the accuracy of each method, and the healthy and the faulty sites that it suspects."""
-    settings = replace(draw_federation(seed, index, "healthy").settings, sites=3, size_ratio=1, alpha=alpha)
-    federation = FaultyFederation(settings, fault, int(bool(fault)), onset=1)
-    server = RobustServer()
-    with np.errstate(all="ignore"):
-        accuracy = train_centrally(federation, lambda models, start: server.aggregate(models, start=start).value)
-    verdict = make_verdict(server)
-    results = {SERVER: (accuracy, verdict.suspects if verdict else [])}
-    results[PEER] = train_peers(federation)
-    results[AS_RING] = train_peers(federation, aggregator="adaptive_gossip")
-    run: dict[str, Any] = {"alpha": alpha, "fault": fault}
-    for method, (accuracy, suspects) in results.items():
-        named = int(bool(fault) and "node 0" in suspects)
-        run[method] = {"accuracy": accuracy, "named": named, "accused": len(suspects) - named}
-    return run
-
-
-def format_three_peers(runs: Sequence[dict[str, Any]]) -> str:
-    methods = SERVER, PEER, AS_RING
-    rows = []
-    for fault, alpha in product(FAULTS_OF_THREE, SKEWS_OF_THREE):
-        selected = [run for run in runs if (run["fault"], run["alpha"]) == (fault, alpha)]
-        row = [fault or "healthy", f"{alpha:g}"]
-        for method in methods:
-            cell = f"{fmean(run[method]['accuracy'] for run in selected):.1f}"
-            row.append(f"{cell} ({sum(run[method]['named'] for run in selected)})" if fault else cell)
-        rows.append(row)
-    accused = ", ".join(f"{sum(run[method]['accused'] for run in runs)} by {method}" for method in methods)
-    loss = max(run[AS_RING]["accuracy"] - run[PEER]["accuracy"] for run in runs if not run["fault"])
-    table = format_table(["fault", "Dirichlet alpha", *methods], rows)
-    return f"{table}\n\nSuspected healthy sites: {accused}. Exclusions cost a healthy run up to {loss:.1f} points."
-
-
-def iterate_runs(seed: int, index: int, has_three_sites: bool) -> Iterator[dict[str, Any]]:
-    if has_three_sites:
-        for fault, alpha in product(FAULTS_OF_THREE, SKEWS_OF_THREE):
-            yield compare_three_peers(seed, index, alpha, fault)
-        return
+def iterate_runs(seed: int, index: int) -> Iterator[dict[str, Any]]:
     for case in FAULTS:
         federation = draw_federation(seed, index, case)
         run = {"federation": federation.settings.describe(), "case": case, "fault": federation.fault}
@@ -217,7 +173,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--count", type=int, default=12)
-    parser.add_argument("--three", action="store_true", help="train federations of three sites")
     parser.add_argument("--json", action="store_true", help="print one line for each federation and case")
     options = parser.parse_args()
     logging.disable(logging.WARNING)
@@ -225,12 +180,12 @@ def main() -> None:
     runs = []
     for index in range(options.count):
         print(f"{index + 1} of {options.count}", file=sys.stderr)
-        for run in iterate_runs(options.seed, index, options.three):
+        for run in iterate_runs(options.seed, index):
             runs.append(run)
             if options.json:
                 print(json.dumps(run), flush=True)
     if not options.json:
-        print(format_three_peers(runs) if options.three else format_results(runs))
+        print(format_results(runs))
 
 
 if __name__ == "__main__":

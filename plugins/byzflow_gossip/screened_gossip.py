@@ -64,7 +64,6 @@ class ScreenedGossip(ScreenedMixing):
     permutation_equivariant: ClassVar[bool] = False
     starts_from_own: ClassVar[bool] = True
     stackable: ClassVar[bool] = True
-    fully_connected: ClassVar[bool] = False
     _stacked_state: ClassVar[tuple[str, ...]] = ("drift_origin", "frozen_arrays")
     _damping_state: ClassVar[str] = "recent_damping"
     sender_evidence = sender_state(vector=True)
@@ -121,17 +120,12 @@ class ScreenedGossip(ScreenedMixing):
         inverse_norms = np.where(models.norms.row_squares > 0, squares**-0.5, 0)
         products *= inverse_norms[..., None]
         products *= inverse_norms[..., None, :]
-        agreements = exclusion.compute_agreements(products, self.f).clip(-1, 1)
         is_compared = models.norms.row_squares > 0
         if weights is not None:
             is_compared &= weights.numpy() > 0  # the copies that stand for missing neighbours have none
-        if self.fully_connected and models.gram.n == is_compared.sum() == 1 + MAX_RING_NEIGHBOURS:
-            # As at a server, a neighbour must agree less than both other models.
-            agreements[own] = max(agreements[own], np.delete(agreements, own).min())
-        elif models.gram.n - 1 <= MAX_RING_NEIGHBOURS:
-            agreements[:] = 1
-        else:
-            agreements[..., own] = 1
+        agreements, coordinates = self._measure_agreements(
+            models, products, int(sizes.sum()) or models.d, is_compared, state
+        )
         causes = find_abnormal_shapes(models.norms, self.f)
         causes[..., own] = exclusion.Shape.NORMAL
         if bridges is not None:
@@ -143,12 +137,22 @@ class ScreenedGossip(ScreenedMixing):
 
         columns = DRIFT_SCORE + 1 if self.damp_drift else exclusion.COLUMNS
         evidence = state.sender_evidence = exclusion.resize_table(state.sender_evidence, columns)
-        mixing[exclusion.add_round(evidence, agreements, causes, int(sizes.sum()) or models.d, self.f)] = 0
+        mixing[exclusion.add_round(evidence, agreements, causes, coordinates, self.f)] = 0
         mixing[..., own] += 1 - mixing.sum(-1)
         if self.damp_drift and self.f and sizes.any():
             mixing *= self._damp_drivers(models, sizes, state, is_compared, bridges)
             mixing /= mixing.sum(-1, keepdims=True)
         return ClippedSum(scales, limits, mixing)
+
+    def _measure_agreements(
+        self, models: Neighbourhood, cosines: Floats, coordinates: int, is_compared: Mask, state: Any
+    ) -> tuple[Floats, int]:
+        """Return each model's agreement, (..., n), and the number of coordinates on which it was measured."""
+        agreements = exclusion.compute_agreements(cosines, self.f).clip(-1, 1)
+        agreements[..., self.reference_index] = 1
+        if models.gram.n - 1 <= MAX_RING_NEIGHBOURS:
+            agreements[:] = 1
+        return agreements, coordinates
 
     def _damp_drivers(
         self, models: Neighbourhood, sizes: NDArray[np.int64], state: Any, is_compared: Mask, bridges: Tensor | None

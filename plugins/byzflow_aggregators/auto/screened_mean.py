@@ -245,7 +245,7 @@ class ScreenedMean(ScreenedMixing):
         sample = sample / max(float(limits.max()), TINY)
 
         evidence = state.sender_evidence = exclusion.resize_table(state.sender_evidence, COLUMNS + len(indices))
-        agreements, coordinates = _compare_directions(evidence[:, COLUMNS:], sample, self.f, generator)
+        agreements, coordinates = compare_directions(evidence[:, COLUMNS:], sample, self.f, generator)
         agreements += shares.allowances
         causes = find_abnormal_shapes(ArrayNorms(*(values * ~own.is_own for values in norms)), self.f, is_trusted)
         if is_trusted is not None:
@@ -312,7 +312,7 @@ def _derive_seed(norms: ArrayNorms) -> int:
     return zlib.crc32(np.sort(levels).astype("<i8").tobytes())
 
 
-def _compare_directions(
+def compare_directions(
     directions: Floats, sample: Floats, f: int, generator: np.random.Generator
 ) -> tuple[Floats, int]:
     """Add a sample to the senders' recent directions. Return their agreements, and the number of used coordinates.
