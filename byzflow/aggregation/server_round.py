@@ -78,15 +78,18 @@ def _collect_extras(
     runner: RoundRunner, updates: RoundUpdates, statistics: RunningStatistics, loss_calls: LossCalls
 ) -> dict[str, Any]:
     """Return the aggregator's state and its loss. That loss first chooses the statistics of all candidate models."""
+    may_raise_f = updates.start and skip_filters(runner.operator)._raised_f_state
     if runner.server_loss is None or not updates.senders:
         extras = runner.collect_extras(updates.senders)
-        if updates.start and skip_filters(runner.operator)._raised_f_state:
+        if may_raise_f and updates.senders:
             extras["statistics_norms"] = statistics.measure_norms()
             extras["model_norm"] = _estimate_model_norm(updates)
         return extras
     updates.call_with_loss(statistics.validate_mean, lambda changes: updates.make_loss(loss_calls, changes)({}))
     changes = statistics.average_changes()
     extras = runner.collect_extras(updates.senders, updates.make_loss(loss_calls, changes))
+    if may_raise_f:
+        extras["model_norm"] = _estimate_model_norm(updates)
     if runner.pool is not None and MAP_LOSSES in runner.operator.accepts:
         make_model = updates.make_loss(lambda model: model, changes)
         extras[MAP_LOSSES] = lambda calls: loss_calls.compute_losses(call(make_model) for call in calls)

@@ -101,6 +101,18 @@ def test_a_given_f_is_a_floor(spec):
         assert server.aggregate(updates).value["w"].mean() == pytest.approx(1, abs=0.2)
 
 
+@pytest.mark.parametrize(("faulty", "used_f"), [(0, 1), (1, 1), (4, 4)])
+def test_a_given_f_is_a_floor_with_validation_data(faulty, used_f):
+    fixed_rule = ADVISED["validated"].replace(", raise_f=true", "")
+    updates = {site: (-30 if site < faulty else 1) * (1 + 0.1 * torch.randn(64)) for site in range(10)}
+    result, expected = (
+        byzflow.RobustServer(*arguments, server_loss=lambda step: (step - 2).square().mean()).aggregate(updates).value
+        for arguments in (("auto", 1), (fixed_rule, used_f))
+    )
+    assert torch.equal(result, expected)
+    assert result.mean() > 0.5
+
+
 def test_krum_never_lowers_the_fifth():
     updates = dict.fromkeys(range(6), torch.ones(3))
     with pytest.raises(RowsError, match=r"krum\(f=2\) needs 7 senders.*got 6"):
