@@ -51,7 +51,8 @@ class HarmState(ScreeningState[BySender], Protocol):
     latest_validation_loss: float | None
 
 
-class VettedState(HarmState[BySender], Protocol):
+class VettedState(HarmState[BySender], GrossState, Protocol):
+    raised_f: int | None  # None if the latest round kept its f
     slowness_score: BySender  # the part of the harm score that is due to `min_progress`
     recent_rise: BySender  # of the loss by a whole update, as a share of the initial loss
     recent_gain: BySender  # the opposite, as a share of the latest loss, and without merely slowing a bad step

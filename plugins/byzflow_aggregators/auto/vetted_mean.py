@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
 import numpy as np
@@ -18,10 +18,18 @@ from byzflow.passes import ArrayPasses, ClippedSum
 from byzflow_aggregators.auto import exclusion, harm_scores
 from byzflow_aggregators.auto.array_limits import MAX_NORM_RATIO, TINY
 from byzflow_aggregators.auto.exclusion import Mask, find_reference
+from byzflow_aggregators.auto.gross_faults import RoundFacts, count_minority, find_gross_faults
 from byzflow_aggregators.auto.groups import iterate_groups
 from byzflow_aggregators.auto.harm_scores import MAX_HARM, MAX_SHARE, STRONG_SCORE, Decision, LossSizes, add_to_average
 from byzflow_aggregators.auto.sampled_rounds import KEPT_STATE, Population, drop_most_harmful
-from byzflow_aggregators.auto.screened_mean import ScreenedMean, Screening, damp_drivers, limit_outliers, track_drift
+from byzflow_aggregators.auto.screened_mean import (
+    ScreenedMean,
+    Screening,
+    Shares,
+    damp_drivers,
+    limit_outliers,
+    track_drift,
+)
 from byzflow_aggregators.auto.states import VettedState
 from byzflow_aggregators.auto.stretch import (
     MAX_STRETCH,
@@ -76,6 +84,9 @@ class VettedMean(ScreenedMean):
        clearly lower. `reported_examples` are FedAvg's weights, and change no client's share. At most f updates are
        clipped by the limits of the last round that had more, and used if they lower the loss.
 
+    With `raise_f=true`, a round with more than f gross faults, as in adaptive_mean, takes the largest minority as its
+    f. The loss then decides who is left out. A server passes `model_norm` for that test.
+
     With `judge_samples=true`, a sampled round of `Robust` or `RobustServer` has one more step if the result of step 7
     clearly raises the loss, or if half of its clients are among the most harmful minority of all clients. It tries the
     mean without that minority. These servers pass `max_faulty` and `list_absent_effects` for that.
@@ -118,6 +129,10 @@ class VettedMean(ScreenedMean):
     rising_rounds = shared_state(0)
     is_mismatched = shared_state(0)
     majority_limits = shared_state()
+    raised_f = shared_state()
+    has_raised = shared_state(0)
+    usual_norm = shared_state(0.0)
+    peak_median = shared_state(0.0)
     min_progress: float = param(
         "share of the usual fall of the loss that an update of usual norm must reach, or count as harmful",
         0.0,
@@ -137,6 +152,7 @@ class VettedMean(ScreenedMean):
     judge_samples: bool = param(
         "whether a sampled round may drop most of its updates, if they raise the loss", False, kw_only=True
     )
+    raise_f: bool = param("whether a round with more than f gross faults tolerates any minority", False, kw_only=True)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         if not self.stretch:
@@ -160,12 +176,13 @@ class VettedMean(ScreenedMean):
         list_absent_effects: Callable[[], Sequence[float]] = tuple,
         max_validated: int = MAX_MEASURED,
         map_losses: MapLosses | None = None,
+        model_norm: float = 0.0,
     ) -> ClippedSum:
         """Return the sum."""
         server_loss = require_server_loss(self, server_loss)
         if max_faulty and not self.judge_samples:
             raise ExtraError(f"{self} ignores max_faulty: remove it, or set judge_samples=true")
-        if reported_examples is not None and not self.stretch:
+        if reported_examples is not None and not self._uses_reported_examples:
             raise ExtraError(f"{self} ignores reported_examples: remove them, or set stretch=true")
         state.is_outvoted = None
         state.latest_stretch = None
@@ -173,6 +190,25 @@ class VettedMean(ScreenedMean):
         shares = self._compute_shares(arrays, sample_weights, declared_sizes, absent_size, trusted)
         is_reply = np.arange(arrays.n) < arrays.n - neutral_votes
         examples = choose_examples(shares, reported_examples)
+        state.raised_f = None
+        if self.raise_f and self._has_gross_faults(arrays, shares, examples, model_norm, state):
+            f = count_minority(arrays)
+            result = replace(self, f=f, raise_f=False).weights(
+                arrays,
+                state,
+                server_loss=server_loss,
+                declared_sizes=declared_sizes,  # without `sample_weights`, whose claims are capped for the smaller f
+                absent_size=absent_size,
+                trusted=trusted,
+                reported_examples=reported_examples if self.stretch else None,
+                neutral_votes=neutral_votes,
+                max_faulty=max_faulty,
+                list_absent_effects=list_absent_effects,
+                max_validated=max_validated,
+                map_losses=map_losses,
+            )
+            state.raised_f = f
+            return result
         has_majority = find_reference(arrays.norms.row_squares, self.f, shares.is_trusted).any()
         if self.stretch and not has_majority and state.majority_limits is not None:
             votes, _ = compute_shares(self, arrays.n, sample_weights, declared_sizes)  # no norm is known to be usual
@@ -220,7 +256,21 @@ class VettedMean(ScreenedMean):
 
     @property
     def _uses_reported_examples(self) -> bool:
-        return self.stretch
+        return self.stretch or self.raise_f
+
+    @property
+    def _raised_f_state(self) -> str:
+        return "raised_f" if self.raise_f else ""
+
+    def _has_gross_faults(
+        self, arrays: ArrayPasses, shares: Shares, examples: Floats, model_norm: float, state: VettedState[Floats]
+    ) -> bool:
+        if self.f >= count_minority(arrays):
+            return False
+        is_trusted = np.zeros(arrays.n, bool) if shares.is_trusted is None else shares.is_trusted
+        are_declared = shares.sizes is not None
+        facts = RoundFacts(examples, are_declared, is_trusted, np.zeros(arrays.n), model_norm, state.sample_seed)
+        return find_gross_faults(arrays, self.f, facts, state) is not None
 
     def _choose_factors(
         self,
