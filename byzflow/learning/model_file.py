@@ -49,6 +49,11 @@ def copy_state_dict(module: nn.Module) -> dict[str, Tensor]:
     return {name: _to_cpu_tensor(name, value).clone() for name, value in module.state_dict().items()}
 
 
+def list_buffers(module: nn.Module) -> list[str]:
+    """Return the names in `copy_state_dict` that are no parameters."""
+    return [name for name, value in module.state_dict(keep_vars=True).items() if not isinstance(value, nn.Parameter)]
+
+
 def _to_cpu_tensor(name: str, value: Any) -> Tensor:
     if not isinstance(value, Tensor):
         raise FederationError(f"{name} of the model is a {type(value).__name__}: a model's file holds arrays alone")
