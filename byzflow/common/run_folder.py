@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import ClassVar
+from weakref import WeakValueDictionary
 
 from byzflow.common.output_files import MAX_START_BYTES
 from byzflow.errors import FederationError
@@ -35,6 +38,55 @@ def lock_checkpoint(file: Path | None) -> Iterator[None]:
         yield
     finally:
         lock.release()
+
+
+class RunLock:
+    """The lock of a run that may never be stopped, as when a notebook's cell runs again.
+
+    Once it is offered, the next run of the same process takes it over, and this one cannot go on.
+    """
+
+    _offered: ClassVar[WeakValueDictionary[tuple[int, Path], RunLock]] = WeakValueDictionary()
+
+    def __init__(self) -> None:
+        self._stack = ExitStack()
+        self._key: tuple[int, Path] | None = None  # while it is held
+        self._taken_file: Path | None = None
+
+    @property
+    def is_in_use(self) -> bool:
+        return self._key is not None and self._key not in self._offered
+
+    def acquire(self, file: Path | None) -> None:
+        """Raises FederationError as `lock_checkpoint`."""
+        if file is None:
+            return
+        key = os.getpid(), file.resolve()
+        if (earlier := self._offered.get(key)) is not None:
+            earlier.close()
+            earlier._taken_file = file
+        self._stack.enter_context(lock_checkpoint(file))
+        self._key = key
+
+    def offer(self) -> None:
+        if self._key is not None:
+            self._offered[self._key] = self
+
+    def reclaim(self) -> None:
+        """End an offer. Raises FederationError if another run has accepted it."""
+        self.check_not_taken()
+        if self._key is not None:
+            self._offered.pop(self._key, None)
+
+    def check_not_taken(self) -> None:
+        if self._taken_file is not None:
+            raise FederationError(f"a later run has taken over {self._taken_file.parent}: go on with that one")
+
+    def close(self) -> None:
+        if self._key is not None:
+            self._offered.pop(self._key, None)
+        self._key = None
+        self._stack.close()
 
 
 def check_same_settings(file: Path, stored: Mapping[str, str], settings: Mapping[str, str], rounds_key: str) -> None:

@@ -103,10 +103,10 @@ def _has_diverged(losses: Sequence[float]) -> bool:
     return losses[0] > 0 and losses[-1] > MAX_LOSS_GROWTH * losses[0]
 
 
-def describe_lost_model(first: Mapping[str, float], last: Mapping[str, float]) -> str:
+def describe_lost_model(first: Mapping[str, float], last: Mapping[str, float], has_large_weights: bool = False) -> str:
     """Return the evidence, in a run's first and last metrics, that its model has diverged and is of no use; or "".
 
-    A model that overfits also has a rising loss, but stays better than a constant.
+    Overfitting and one outlier among the test data also raise the loss, so its growth counts only with large weights.
     """
     if "loss" not in first and "loss" not in last:
         return ""
@@ -120,7 +120,8 @@ def describe_lost_model(first: Mapping[str, float], last: Mapping[str, float]) -
     else:
         is_far_from_guess = last.get("r2", 0.0) < MIN_R2
     is_recovering = MAX_LOSS_GROWTH * loss < first_loss
-    if constant_evidence and (_has_diverged([first_loss, loss]) or (is_far_from_guess and not is_recovering)):
+    has_grown = has_large_weights and _has_diverged([first_loss, loss])
+    if constant_evidence and (has_grown or (is_far_from_guess and not is_recovering)):
         return f"its loss is {loss:.3g}, and {constant_evidence}"
     return ""
 

@@ -165,7 +165,7 @@ CHANCE = {"balanced_accuracy": 0.5, "recall/a": 1.0, "recall/b": 0.0}
     ],
 )
 def test_only_a_useless_model_counts_as_lost(first, last, is_lost):
-    assert bool(describe_lost_model({"loss": first}, last)) == is_lost
+    assert bool(describe_lost_model({"loss": first}, last, has_large_weights=True)) == is_lost
 
 
 def test_a_second_federation_is_refused_before_it_touches_a_file():

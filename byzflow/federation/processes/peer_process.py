@@ -16,7 +16,7 @@ from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S, Follower, Outcome
 from byzflow.federation.processes.peer_checkpoint import PeerCheckpoint
 from byzflow.federation.round_report import RoundReport
-from byzflow.federation.rounds.node_context import has_method
+from byzflow.federation.rounds.node_context import call_node, has_method
 from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime.checkpoint import keep_earlier_checkpoint
 from byzflow.federation.setup import make_aggregator
@@ -59,6 +59,8 @@ class BasePeer(Follower):
                 await self._resume()
             if self._writer is not None and has_method(self.node, "trained"):
                 await self._writer.begin(self.history)
+                if has_method(self.node, "list_buffers"):
+                    self._writer.buffers = await call_node(self.node, "list_buffers")
             async with self.network:
                 keep_earlier_checkpoint(self._checkpoint.settings, self.warn)
                 self.on_open()

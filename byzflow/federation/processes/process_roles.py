@@ -43,6 +43,7 @@ from byzflow.federation.runtime.saved_run import describe_checkpoint, load_check
 from byzflow.federation.runtime.stored_history import StoredHistory
 from byzflow.federation.setup import make_aggregator
 from byzflow.federation.site_metrics import SAMPLES, SiteInbox
+from byzflow.learning.model_file import list_buffers
 from byzflow.peers.network import protocol
 from byzflow.peers.network.local import MAX_ROUNDS_AHEAD
 from byzflow.peers.network.messages import SERVER, NodeId
@@ -192,6 +193,7 @@ class Server(NodeProcess):
         """Evaluate the last round of the checkpoint, which was saved before its step was sent."""
         if self._writer is not None:
             await self._writer.begin(self.history)
+            self._writer.buffers = list_buffers(self.model.model.module)
         if self._lacks_evaluation and self.deployment.should_evaluate(self.next):
             self.history[-1] = replace(self.history[-1], metrics=select_finite_metrics(await self._evaluate()))
             if self._writer is not None and self.history[-1].metrics:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -34,6 +34,8 @@ MAX_LOSS_EXCESS = 0.01
 MAX_FIT_EXCESS = 0.5
 # Beside such a weight, float32 rounds away a whole initial one.
 MAX_WEIGHT = 2.0**24
+# Trained weights are around 1. If all stay below this, a high test loss comes from outliers or overfitting.
+MAX_USUAL_WEIGHT = 10.0
 FetchArrays = Callable[[], Awaitable[Mapping[str, Tensor]]]
 
 
@@ -66,19 +68,24 @@ class ModelWriter:
         self._slot = ModelSlot(Path(file))
         self._history: Sequence[RoundReport] = ()
         self._first_peaks: Mapping[str, float] = {}
+        self.buffers: Collection[str] = ()
+        """The names of the arrays that are no weights, and may be as large as the data."""
 
     async def begin(self, history: Sequence[RoundReport]) -> None:
         """Follow the reports of the run. Raises before the first round if the model cannot be saved."""
         self._history = history
-        self._first_peaks = _measure_peaks(await self._fetch_current_arrays())
+        self._first_peaks = _measure_peaks(await self._fetch_current_arrays(), ())
 
     def _describe_divergence(self, arrays: Mapping[str, Tensor]) -> str:
         if self._run.solver is not None:  # it has no learning rate, and checks its own steps
             return ""
-        for name, peak in _measure_peaks(arrays).items():
+        peaks = _measure_peaks(arrays, self.buffers)
+        for name, peak in peaks.items():
             if peak > max(MAX_WEIGHT, self._first_peaks.get(name, 0.0)):  # a mask may be infinite from the start
                 return f"{name} has reached {peak:.3g}"
-        return describe_divergence(self._history)
+        if max(peaks.values(), default=0.0) <= MAX_USUAL_WEIGHT:
+            return ""
+        return describe_divergence(self._history, has_large_weights=True)
 
     @property
     def is_outdated(self) -> bool:
@@ -263,9 +270,9 @@ class ModelWriter:
         return _Best(name, value, report.round + 1, sites)
 
 
-def _measure_peaks(arrays: Mapping[str, Tensor]) -> dict[str, float]:
-    """Return the largest magnitude in each floating array, and Inf for NaN. Statistics may be as large as the data."""
-    statistics = find_statistics(arrays)
+def _measure_peaks(arrays: Mapping[str, Tensor], buffers: Collection[str]) -> dict[str, float]:
+    """Return the largest magnitude in each array of weights, and Inf for any array with NaN or Inf."""
+    statistics = {*buffers, *find_statistics(arrays)}
     peaks = {}
     for name, array in arrays.items():
         if array.is_floating_point() and array.numel():

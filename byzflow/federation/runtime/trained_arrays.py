@@ -29,15 +29,23 @@ async def fetch_trained_arrays(state: RunState) -> tuple[NodeId, dict[str, Tenso
     raise FederationError(f"no honest node gives its model: {reason or 'it needs a method trained(), as LearnerNode'}")
 
 
+async def fetch_buffer_names(state: RunState, member: Member, number: int) -> list[str]:
+    """Return the names of a node's buffers; [] if it does not tell them."""
+    if not has_method(member.node, "list_buffers"):
+        return []
+    return await state.supervisor.call_method(member, "list_buffers", number) or []
+
+
 async def combine_buffers(
     state: RunState, owner: Member, arrays: Mapping[str, Tensor], number: int, missing: Collection[NodeId]
 ) -> dict[str, Tensor]:
     """Return the medians over the nodes whose vectors of a round are in the model, as `byzflow node` saves them."""
     run, supervisor = state.run, state.supervisor
-    layers = None
-    if has_method(owner.node, "describe_layers"):
-        layers = await supervisor.call_method(owner, "describe_layers", number)
-    names = find_statistics(arrays) if layers is None else [name for name in arrays if name not in layers]
+    buffer_names = await fetch_buffer_names(state, owner, number) or find_statistics(arrays)
+    names = [name for name in buffer_names if name in arrays]
+    if names and has_method(owner.node, "describe_layers"):  # the vector may have the buffers too
+        layers = await supervisor.call_method(owner, "describe_layers", number) or {}
+        names = [name for name in names if name not in layers]
     if not names:
         return {}
     senders = run.senders(run.centre or owner.id, number)
