@@ -51,7 +51,7 @@ def train_with_one_usable_gradient(way):
     """In the second of three steps, only rank 0 has a usable gradient."""
     wrap = fully_shard if way == "FSDP" else DistributedDataParallel
     model = wrap(nn.Linear(6, 6))
-    reducer = RobustReducer("auto", f=1)
+    reducer = RobustReducer("auto", f=1, exchangeable=True)
     reducer.attach(model, overlap=way == "overlap")
     optimizer = torch.optim.AdamW(model.parameters())
     scaler = torch.amp.GradScaler("cpu", 8.0, enabled=way == "loss scale")

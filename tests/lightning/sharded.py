@@ -375,7 +375,7 @@ def train_with_rank_watch(kind: str) -> dict[str, Any]:
     reports: dict[str, Any] = {}
     for fault in FAULTS:
         final_weights = []
-        for watch in (None, RankWatch(every=2)):
+        for watch in (None, RankWatch(every=2, exchangeable=True)):
             model: nn.Module = make_network()
             if kind == "DistributedDataParallel":
                 model = DistributedDataParallel(model)
