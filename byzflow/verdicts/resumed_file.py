@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
+from contextlib import suppress
 from logging import getLogger
 from pathlib import Path
+from typing import Any
 
+from byzflow.common.json_text import json_text
 from byzflow.common.output_files import cut_file
 from byzflow.errors import ByzflowError
 from byzflow.verdicts.files import RunFile
@@ -28,6 +32,18 @@ def read_saved_rounds(path: Path, size: int, done: int) -> list[Round]:
     except ByzflowError:  # another file has this name by now
         return []
     return file.rounds if file.rounds and file.rounds[-1].number == done else []
+
+
+def drop_equal_round(path: Path, line: Mapping[str, Any]) -> None:
+    """Remove the last line if only its times differ from this one: its run was killed before it saved any state."""
+    text, times = json_text(line), {"seconds": 0, "time": ""}
+    with suppress(OSError, ValueError, TypeError, LookupError):
+        size = path.stat().st_size
+        with path.open("rb") as file:
+            file.seek(max(0, size - 2 * len(text.encode())))
+            last = file.readlines()[-1]
+        if json.loads(last) | times == json.loads(text) | times:
+            cut_file(path, size - len(last), has_results=False)
 
 
 def drop_repeated_rounds(path: Path, size: int, done: int) -> None:

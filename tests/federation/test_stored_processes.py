@@ -71,6 +71,16 @@ def test_a_server_that_ends_between_its_checkpoint_and_its_report_loses_no_round
     assert byzflow.make_verdict(server.history) == byzflow.make_verdict(tmp_path / "cut.jsonl")
 
 
+def test_a_finished_server_resumes_only_with_its_settings(tmp_path):
+    keys = {"rounds": 2, "checkpoint": str(tmp_path), "resume": True}
+    asyncio.run(run_star(make_star_settings(free_port(), federation=keys)))
+    same = make_star_settings(free_port(), federation=keys | {"deadline": 9.0})
+    assert make_process(make_deployment_from_settings(same), "server").done == 2
+    other = make_star_settings(free_port(), federation=keys, training={"lr": 0.3})
+    with pytest.raises(FederationError, match=r"\(training.lr was 0.05, and is 0.3\)"):
+        make_process(make_deployment_from_settings(other), "server")
+
+
 def test_the_verdict_names_a_slow_site_with_its_cost(monkeypatch):
     async def wait_and_add_slow_round(server):
         await wait_for_all_workers(server)

@@ -84,7 +84,6 @@ def run_server():
         saved = torch.load("state.pt")
         server.load_state_dict(saved["server"])
         model, done = saved["model"], saved["done"]
-    save()
     while done < ROUNDS:
         done += 1
         models = {node: model + torch.from_numpy(make_step(node, done, model.numpy())) for node in range(1, 8)}

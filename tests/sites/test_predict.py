@@ -131,8 +131,7 @@ def test_a_server_without_data_keeps_the_best_round_of_the_sites(run_folder: Pat
     )
 
     sites.run(files, "federation.resume=true", "federation.rounds=31")
-    unknown = f"the model's file has round {saved_round}: its overall metrics are not known here"
-    assert lines[lines.index("the sites in round 31:") - 1] == unknown
+    assert lines.count(f"the sites in round {saved_round}:") == 2
 
 
 def test_a_resumed_run_uses_the_stored_description(run_folder: Path) -> None:

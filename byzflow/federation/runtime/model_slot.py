@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -10,6 +11,7 @@ from torch import Tensor
 
 from byzflow.aggregation.state import hash_tensors
 from byzflow.common.output_files import check_kind, keep_earlier_result
+from byzflow.common.run_folder import get_scratch_folder
 from byzflow.errors import ModelError, NewerFormat, NotWritten
 from byzflow.learning.model_file import save_model
 from byzflow.learning.trained_model import read_model_file
@@ -43,6 +45,7 @@ class ModelSlot:
         arrays, metadata = self._read()
         if metadata.pop(UNFINISHED, None):
             self.write(arrays, int(metadata["rounds"]), metadata, is_end=True)
+        shutil.rmtree(get_scratch_folder(self._file), ignore_errors=True)  # of a run that was killed just here
 
     def withdraw(self) -> None:
         """Remove this run's unfinished model, and give the earlier one its name back."""

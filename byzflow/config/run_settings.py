@@ -1,12 +1,10 @@
-"""A finished run gives its result only to the settings that made it."""
+"""The keys that made a run's model. A finished run gives that model to no others."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from byzflow.common.run_folder import check_same_settings
 from byzflow.config.config import OUTPUT_KEYS, Config, flatten_keys
-from byzflow.config.resume import find_saved_run
 
 SECTIONS = ("federation", "clusters", "nodes", "data", "model", "training", "aggregation", "attack")
 # These say where and how fast a run trains.
@@ -25,10 +23,3 @@ def describe_settings(config: Config) -> dict[str, str]:
         if key.partition(".")[0] in SECTIONS and not is_local:
             settings[key] = repr(Path(value).name if isinstance(value, str) else value)
     return settings
-
-
-def check_finished_run(config: Config) -> None:
-    """Raise FederationError if a resumed run would train nothing, and return the model of other settings."""
-    saved = find_saved_run(config)
-    if saved is not None and saved.rounds >= config.federation.rounds:
-        check_same_settings(saved.file, saved.settings, describe_settings(config), "federation.rounds")
