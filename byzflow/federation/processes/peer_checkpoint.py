@@ -108,7 +108,7 @@ class PeerCheckpoint:
             "schema": deployment.contract.schema,
             "state": await call_node(node, "state") if has_method(node, "state") else None,
             "memory": self._aggregator.state,
-            **self.settings._describe(),
+            **checkpoint.describe_storage(self.settings),
             checkpoint.OUTDATED_MODEL: self._writer is not None and self._writer.is_outdated,
         }
 
@@ -125,6 +125,7 @@ class PeerCheckpoint:
             checkpoint.check_same_run(deployment.run, deployment.operator, saved)
             if saved["schema"] != deployment.contract.schema:
                 raise FederationError(f"{file} holds another model: use another folder, or do not resume")
+            checkpoint.check_finished_run(self.settings, deployment.total)
             self.rounds = int(saved["rounds"])
             self._node_state = saved["state"]
             self._aggregator.state = checkpoint.restore_memory(deployment.run, deployment.operator, saved["memory"])

@@ -425,7 +425,7 @@ class Server(NodeProcess):
             "schema": self.deployment.contract.schema,
             "server": state,
             "memory": aggregator_state,
-            **self.deployment.checkpoint._describe(),
+            **checkpoint.describe_storage(self.deployment.checkpoint),
             checkpoint.OUTDATED_MODEL: self._writer is not None and self._writer.is_outdated,
         }
         running = None
@@ -453,6 +453,7 @@ class Server(NodeProcess):
             checkpoint.check_same_run(self.common, self.deployment.operator, saved)
             if saved.get("schema", self.deployment.contract.schema) != self.deployment.contract.schema:
                 raise FederationError(f"{file} holds another model: use another folder, or do not resume")
+            checkpoint.check_finished_run(self.deployment.checkpoint, self.deployment.total)
             self.model.load_state(saved["server"])
             self.aggregator.state = checkpoint.restore_memory(self.common, self.deployment.operator, saved["memory"])
             rounds_done = int(saved["rounds"])
