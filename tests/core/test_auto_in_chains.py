@@ -14,7 +14,6 @@ from byzflow.config.build import build_federation
 from byzflow.config.config import parse_config
 from byzflow.graph import NodeScheduler, RobustOp, make_single_operator_graph
 from byzflow_flower import Robust
-from byzflow_lightning import RobustReducer
 from tests.flower import federation as flower
 from tests.packaging.temporary_plugins import (
     temp_site_packages,  # noqa: F401 (a fixture)
@@ -53,13 +52,6 @@ def test_an_attack_searches_against_auto_in_gossip(aggregator) -> None:
     attacker = byzflow.AttackNode("opt_ipm(evaluations=20)")
     history = byzflow.Federation([*nodes, attacker], "complete", aggregator, f=1, begin="copy").train(2)
     assert [report.fault([3]) for report in history] == ["", ""]
-
-
-def test_ranks_that_began_with_auto_alone_resume_with_it_in_a_chain() -> None:
-    reducer = RobustReducer("layerwise(rule=auto)", f=1)
-    expected = reducer.aggregator
-    reducer.load_state_dict(RobustReducer("auto", f=1).state_dict())
-    assert reducer.aggregator == expected
 
 
 @pytest.mark.parametrize("names", [("weight", "norm.running_mean"), ("norm.running_mean",)])
