@@ -156,7 +156,7 @@ def make_settings(table: Table, count: int, folder: Path) -> dict[str, Any]:
 def train_by_run(table: Table, sites: Sequence[Rows], folder: Path) -> Rows:
     """Train by `byzflow run`, and return the rows that it did not keep for its own test."""
     rows = [row | {"site": f"site {number}"} for number, site in enumerate(sites) for row in site]
-    settings = make_settings(table, len(sites), folder)
+    settings = make_settings(table, len(sites), folder) | {"aggregation": {"f": 0}}
     settings["data"] |= {"name": write_rows(folder / "all.csv", rows), "partition": "column:site", "test_share": 0.01}
     (folder / "run.json").write_text(json.dumps(settings), encoding="utf-8")
     with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
