@@ -33,7 +33,7 @@ def describe_point(trainer: Any, stage: Stage) -> dict[str, Any]:
     fields = internals.UNSAVED_CHECKPOINT_FIELDS
     return {
         "stage": stage,
-        "metrics": dict(trainer.callback_metrics),
+        "metrics": {name: value for name, value in trainer.callback_metrics.items() if torch.is_tensor(value)},
         "should_stop": bool(trainer.should_stop),
         "generators": _read_generators(trainer.strategy.root_device),
         "checkpoint_callbacks": {

@@ -6,7 +6,7 @@ its module or callback, which has the attributes of that earlier time.
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from copy import copy, deepcopy
 from functools import partial
 from typing import Any
@@ -58,8 +58,10 @@ class SaveHooks:
             for name, value in values.items():
                 vars(stand_in)[name] = value.value if isinstance(value, Shared) else value
             for name, state in states.items():
-                part = vars(stand_in)[name] = deepcopy(vars(owner)[name], {id(self._trainer): self._trainer})
-                part.load_state_dict(state)
+                with suppress(Exception):  # an object that cannot be copied must not cost the checkpoint
+                    part = deepcopy(vars(owner)[name], {id(self._trainer): self._trainer})
+                    part.load_state_dict(state)
+                    vars(stand_in)[name] = part
             arguments = () if owner is module else (self._trainer, module)
             hook = function or partial(getattr(type(owner), HOOK), stand_in)
             hook(*arguments, checkpoint)
