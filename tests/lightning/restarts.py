@@ -177,6 +177,9 @@ class Classifier(pl.LightningModule):
         if self.job.extra != "training metric":
             self.log("loss", loss + (20, 0, 10)[self.current_epoch], sync_dist=True)
 
+    def on_validation_model_train(self):  # Lightning calls this hook only if it is defined
+        self.train()
+
     def on_save_checkpoint(self, checkpoint):
         checkpoint["trained_batches"] = self.trained_batches
         with open("saves", "a") as file:
