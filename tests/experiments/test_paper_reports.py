@@ -25,6 +25,7 @@ from tests.packaging.temporary_plugins import install_plugin, make_plugin_source
 pytestmark = pytest.mark.slow
 
 EXCHANGE_UPDATES = 'federation.exchange = "updates"\n'
+WITHOUT_DEFENCE = "aggregation.f = 0\n"
 ATTACKER_AXIS = '"nodes.byzantine" = [1, 2]'
 DEPENDENT_DEFAULTS = {  # the file, its axis, a text of the note, and the line that ends the note
     "federation.exchange": (
@@ -35,7 +36,12 @@ DEPENDENT_DEFAULTS = {  # the file, its axis, a text of the note, and the line t
     ),
     "aggregation.f": ("nodes.honest = 8\n", ATTACKER_AXIS, "is 1 for nodes.byzantine 1; else 2", "aggregation.f = 2\n"),
     "nodes.honest": ("aggregation.f = 2\n", ATTACKER_AXIS, "is 9 for nodes.byzantine 1; else 8", "nodes.honest = 8\n"),
-    "training.momentum": ("", '"training.worker_momentum" = [0.0, 0.9]', "is 0.9 for", "training.momentum = 0.0\n"),
+    "training.momentum": (
+        WITHOUT_DEFENCE,
+        '"training.worker_momentum" = [0.0, 0.9]',
+        "is 0.9 for",
+        "training.momentum = 0.0\n",
+    ),
     "training.local_steps": (
         "aggregation = {aggregator = 'median'}\nnodes.byzantine = 1\n",
         '"federation.topology" = ["star", "mesh"]',
@@ -43,11 +49,16 @@ DEPENDENT_DEFAULTS = {  # the file, its axis, a text of the note, and the line t
         "training.local_steps = 5\n",
     ),
     "training.lr": ("", '"data.task" = ["classification", "regression"]', "else 0.01", "training.lr = 0.1\n"),
-    "federation.rounds": ("", '"model.name" = ["softmax", "linear"]', "else 500", "federation.rounds = 9\n"),
+    "federation.rounds": (
+        WITHOUT_DEFENCE,
+        '"model.name" = ["softmax", "linear"]',
+        "else 500",
+        "federation.rounds = 9\n",
+    ),
     "aggregation.aggregator": (
         EXCHANGE_UPDATES,
         '"aggregation.f" = [0, 1]',
-        "is mean for aggregation.f 0; else arc | caf",
+        "is mean for aggregation.f 0; else adaptive_mean",
         "aggregation.aggregator = 'caf'\n",
     ),
     "federation.quorum": (
