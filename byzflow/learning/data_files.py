@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from byzflow.errors import DataError, SpecError, suggest_names
 from byzflow.layout import create_on_cpu
-from byzflow.learning.datasets import Split, attach_people
+from byzflow.learning.datasets import Split, attach_people, mark_groups_as_files
 from byzflow.learning.description.encoding import (
     Findings,
     as_numbers,
@@ -175,6 +175,8 @@ def _read_cached(
         for line in _list_odd_sites(description, samples, rows, y.numpy(), sites, options.min_rows):
             _warn_once(f"{path}: {line}")
     split = _make_split(description, (x, y), (test_x, test_y), told="\n".join(lines), **groups)
+    if samples.are_groups_files:
+        split = mark_groups_as_files(split)
     return split if people is None else attach_people(split, people[rows])
 
 
@@ -381,7 +383,7 @@ def _encode_groups(
             f"{path}: cells of column {options.group} may identify people, so the results call these sites part-0, "
             "part-1 and so on: to name a node, set its name in nodes.addresses"
         )
-    fields = {"groups": torch.from_numpy(codes), "group_names": shown, "_are_groups_files": samples.are_groups_files}
+    fields = {"groups": torch.from_numpy(codes), "group_names": shown}
     if test.groups is not None:
         indices = {name: index for index, name in enumerate(names.tolist())}
         fields["test_groups"] = torch.tensor([indices.get(name, -1) for name in test.groups[test_rows].tolist()])

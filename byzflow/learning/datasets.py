@@ -115,6 +115,10 @@ def list_site_files(split: Split) -> tuple[str, ...]:
     return split.group_names if split._are_groups_files else ()
 
 
+def mark_groups_as_files(split: Split) -> Split:
+    return replace(split, _are_groups_files=True)
+
+
 def attach_people(split: Split, people: NDArray[np.int64] | None) -> Split:
     return replace(split, _people=people)
 
