@@ -23,7 +23,18 @@ from tests.flower.gross_faults import FAULTS, START, make_reply, protect, train
 pytestmark = pytest.mark.medium
 PUBLIC = {"Robust", "RobustServer", "RoundAudit", "Rejection", "Verdict", "ActorPoolConfig"}
 MADE_ON_FIRST_USE = "_loss_check", "_kept_reports"
-TRANSIENT = {"rule", "stragglers", "grace", "resumable", "pool", "_written_reputation", "_has_written_report", "_board"}
+TRANSIENT = {
+    "rule",
+    "stragglers",
+    "grace",
+    "resumable",
+    "pool",
+    "_written_reputation",
+    "_has_written_report",
+    "_is_resumed",
+    "unsaved",
+    "_board",
+}
 
 
 def measure_distance(model):
