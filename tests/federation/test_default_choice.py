@@ -160,6 +160,13 @@ def test_only_a_default_may_change_in_a_resumed_run(stored, spec, is_auto, expec
     assert can_follow({"aggregator": stored}, spec, is_auto) == expected
 
 
+def test_a_state_of_a_median_without_f_loads():
+    state = byzflow.RobustServer("median", f=0).state_dict()
+    server = byzflow.RobustServer("median")
+    server.load_state_dict(state | {"tree": state["tree"].replace("median(f=0)", "median")})
+    assert server.aggregate(dict.fromkeys(range(3), torch.ones(2))).value.tolist() == [1, 1]
+
+
 def test_a_pickled_server_takes_todays_rule_and_keeps_its_exclusions(monkeypatch, caplog):
     def make_updates():
         return {site: (-1 if site == 0 else 1) * (1 + 0.1 * torch.randn(50)) for site in range(5)}
