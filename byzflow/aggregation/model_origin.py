@@ -7,6 +7,7 @@ models drift on, and follow each result. Such gradients shrink, or only vary by 
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Mapping
 from logging import INFO, WARNING, getLogger
 from typing import Any, Literal
@@ -16,8 +17,18 @@ import numpy as np
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.aggregation.sent_updates import SentUpdates, pack_update
 from byzflow.aggregation.session import ServerSession
-from byzflow.aggregation.whole_models import MAX_RELATIVE_DISTANCE, Floats, can_shift, find_centre, is_near, sample_rows
+from byzflow.aggregation.whole_models import (
+    MAX_RELATIVE_DISTANCE,
+    Floats,
+    agree_closely,
+    can_shift,
+    find_centre,
+    is_near,
+    sample_rows,
+    sketch_rows,
+)
 from byzflow.errors import RowsError
+from byzflow.rows import Rows
 
 log = getLogger("byzflow")
 Kind = Literal["models", "differences", "unknown"]
@@ -44,23 +55,34 @@ class ModelOrigin:
         self._memory = memory
         self._can_shift = can_shift(runner.rule.aggregator, runner.operator)
         self._kind: Kind = memory.get("kind", "unknown")
+        self._seed: int | None = memory.get("seed")
         self._trace: dict[str, Any] = {}  # of this round, for the next one
         sample = sample_rows(sent.rows) if sent.has_rows else np.empty((0, 0))
-        is_short = len(sample) < count_required_participants(runner.operator, runner.f)
-        if not is_short:
-            self._observe(sample)
+        self._is_short = len(sample) < count_required_participants(runner.operator, runner.f)
+        sketch = np.empty((0, 0))
+        if not self._is_short and agree_closely(sample, runner.f):  # ordinary gradients cost no further pass
+            sketch = self._sketch(sent.rows)
+        if len(sketch):
+            self._observe(sketch)
+        elif self._kind == "models" and not self._is_short:
+            self._kind = "unknown"
         if self._kind == "differences" and "last" in memory:
             runner.state = {}  # its evidence was measured from the wrong origin
         is_in_doubt = self._kind == "unknown" and runner.server_loss is not None  # it would validate the wrong step
-        if self._can_shift and self._kind != "differences" and not is_in_doubt:
-            self.start = self._choose_for_few(len(sample)) if is_short else self._choose(sample)
+        if not self._can_shift or self._kind == "differences" or is_in_doubt:
+            return
+        if self._is_short:
+            self.start = self._choose_for_few(len(sample))
+        elif len(sketch):
+            self.start = self._choose(sketch)
 
     def remember(self, value: Any) -> dict[str, Any]:
         """Return the memory after a round with this result, as arrays and built-in types."""
         memory = {"kind": self._kind, **self._trace}
-        if self._sent.has_rows:
-            for result in sample_rows(self._sent.read_weights(value)):  # none if it has overflowed
+        if self._sent.has_rows and (self._trace or self._is_short):
+            for result in self._sketch(self._sent.read_weights(value)):  # none if it has overflowed
                 memory["result"] = result
+        memory["seed"] = self._seed
         if self.start is not None:
             memory["last"] = pack_update(value)
         if self._kind == "models" and self._memory.get("kind") != "models":
@@ -75,17 +97,22 @@ class ModelOrigin:
     def _limit(self) -> float:
         return MAX_RELATIVE_DISTANCE if self._kind == "models" else MAX_UNKNOWN_DISTANCE
 
-    def _follows_result(self, sample: Floats, limit: float) -> bool:
+    def _sketch(self, rows: Rows) -> Floats:
+        if self._seed is None:  # no sender knows all inputs, and a run can be repeated
+            self._seed = zlib.crc32(sketch_rows(rows, 0).tobytes())
+        return sketch_rows(rows, self._seed)
+
+    def _follows_result(self, sketch: Floats, limit: float) -> bool:
         result = self._memory.get("result", ())
-        return len(result) == sample.shape[1] and is_near(sample, result, self._runner.f, limit)
+        return len(result) == sketch.shape[1] and is_near(sketch, result, self._runner.f, limit)
 
     @np.errstate(all="ignore")
-    def _observe(self, sample: Floats) -> None:
+    def _observe(self, sketch: Floats) -> None:
         """Compare this round's median with the rounds before, and decide the kind if they show it."""
         memory = self._memory
-        median = np.median(sample, 0)
-        self._trace = {"median": median, "spread": float(np.median(np.linalg.norm(sample - median, axis=1)))}
-        if not self._follows_result(sample, MAX_RELATIVE_DISTANCE):
+        median = np.median(sketch, 0)
+        self._trace = {"median": median, "spread": float(np.median(np.linalg.norm(sketch - median, axis=1)))}
+        if not self._follows_result(sketch, MAX_RELATIVE_DISTANCE):
             if self._kind == "models" and "result" in memory:
                 self._kind = "unknown"
             return
@@ -101,11 +128,11 @@ class ModelOrigin:
             is_shrinking = _compute_cosine(step, memory["median"]) < -CLEAR_COSINE
             if is_shrinking or persistence < NOISE_COSINE or not step.any():
                 self._kind = "differences"
-            elif persistence > CLEAR_COSINE:
+            elif persistence > CLEAR_COSINE and self._follows_result(sketch, MAX_UNKNOWN_DISTANCE):
                 self._kind = "models"
 
-    def _choose(self, sample: Floats) -> Any:
-        if "result" in self._memory and not self._follows_result(sample, self._limit):
+    def _choose(self, sketch: Floats) -> Any:
+        if "result" in self._memory and not self._follows_result(sketch, self._limit):
             return None
         return self._sent.unpack_update(self._memory["last"]) if "last" in self._memory else self._find_median()
 

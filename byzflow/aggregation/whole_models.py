@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch.nn.functional import pad
 
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.engine.row_audit import measure_distances
@@ -26,6 +27,7 @@ from byzflow.rows import Rows, Shifted, Streamed
 Floats = NDArray[np.float64]
 MAX_RELATIVE_DISTANCE = 0.5  # an input is clipped to twice the usual norm, so up to here the limit gets tighter
 SAMPLE_COORDINATES = 2048
+SKETCH_TILE = 1 << 15  # coordinates; it must not depend on n, or the signs would
 
 
 def can_shift(aggregator: object, operator: Operator) -> bool:
@@ -39,15 +41,39 @@ def sample_rows(rows: Rows | Streamed) -> Floats:
     """Return the same coordinates of each row, (n, k), without the rows that have NaN or Inf there."""
     d = rows.layout.d
     count = min(d, SAMPLE_COORDINATES)
-    sample = rows.pick(torch.arange(count) * d // max(count, 1)).cpu().double().numpy()
-    finite: Floats = sample[np.isfinite(sample).all(1)]
+    return _keep_finite(rows.pick(torch.arange(count) * d // max(count, 1)).cpu().double().numpy())
+
+
+@create_on_cpu
+def sketch_rows(rows: Rows, seed: int) -> Floats:
+    """Return sums of all coordinates with random signs, (n, k), without the rows for which they are not finite.
+
+    They keep lengths and angles. Unlike a sample, they show a small head beside a frozen backbone, and hide no change
+    of a sender that lacks the seed.
+    """
+    width = min(rows.layout.d, SAMPLE_COORDINATES)
+    sketch = torch.zeros((rows.n, width), dtype=torch.float64)
+    generator = np.random.default_rng(seed)
+    first_bucket = 0
+    for span in rows.layout.spans(SKETCH_TILE):
+        length = span.stop - span.start
+        signs = 2 * generator.integers(2, size=length, dtype=np.int8) - 1
+        tile = rows.tile(span).cpu().mul_(torch.from_numpy(signs))
+        end = first_bucket + length
+        sketch += pad(tile, (first_bucket, -end % width)).view(rows.n, -1, width).sum(1)
+        first_bucket = end % width
+    return _keep_finite(sketch.numpy())
+
+
+def _keep_finite(rows: Floats) -> Floats:
+    finite: Floats = rows[np.isfinite(rows).all(1)]
     return finite
 
 
 def find_centre(rows: Rows | Streamed, f: int, min_rows: int, limit: float = MAX_RELATIVE_DISTANCE) -> Any:
     """Return the median of the finite rows if most of them, and more than f, are within `limit` times its norm."""
     sample = sample_rows(rows)
-    if len(sample) < min_rows or not is_near(sample, np.median(sample, 0), f, limit):
+    if len(sample) < min_rows or not agree_closely(sample, f, limit):
         return None
     try:
         median = aggregate_round(parse("median", 0), rows, neutral="none", audit=False)
@@ -70,6 +96,10 @@ def add_centre(step: Any, centre: Any) -> Any:
         return {name: add_centre(array, centre[name]) for name, array in step.items()}
     step += centre
     return step
+
+
+def agree_closely(sample: Floats, f: int, limit: float = MAX_RELATIVE_DISTANCE) -> bool:
+    return len(sample) > 0 and is_near(sample, np.median(sample, 0), f, limit)
 
 
 @np.errstate(all="ignore")

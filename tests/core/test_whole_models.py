@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 import byzflow
+from byzflow.aggregation.whole_models import SAMPLE_COORDINATES
 from byzflow.errors import ArgumentError, RowsError
 
 pytestmark = pytest.mark.medium
@@ -230,15 +231,47 @@ def test_a_healthy_minority_beside_gradients_that_agree_keeps_its_share(decay, m
     assert not byzflow.make_verdict(server).findings
 
 
-def test_attackers_that_make_models_look_like_gradients_get_one_step():
-    """Their small pushes alternate, as noise does. Then they pull the model to zero."""
+@pytest.mark.parametrize("size", [300, 20_000])
+def test_attackers_that_make_models_look_like_gradients_get_one_step(size):
+    """Their small pushes alternate, as noise does. Then they pull the model to zero, except on a regular sample."""
     random, server = np.random.default_rng(0), byzflow.RobustServer()
-    first, push = random.normal(size=(2, 300))
+    first, push = random.normal(size=(2, size))
+    factors = np.full(size, 0.1)
+    if size > SAMPLE_COORDINATES:
+        factors[np.arange(SAMPLE_COORDINATES) * size // SAMPLE_COORDINATES] = 1
     model, norms = first, []
     for round in range(14):
         models = draw_models(random, model, 0.0)
-        models[:2] = model + (-1) ** round * 0.015 * push if round < 6 else 0.1 * model
+        models[:2] = model + (-1) ** round * 0.015 * push if round < 6 else factors * model
         model = server.aggregate(dict(enumerate(models))).value
         norms.append(np.linalg.norm(model) / np.linalg.norm(first))
-    assert norms[6] < 0.95  # the known limit
+    assert norms[6] < 0.97  # the known limit
     assert norms[-1] > 0.98 * norms[6] > 0.75
+
+
+@pytest.mark.parametrize("is_flat", [False, True])
+def test_a_small_head_beside_a_frozen_backbone_is_protected(is_flat):
+    random, server = np.random.default_rng(0), byzflow.RobustServer()
+    backbone, first = random.normal(size=100_000), random.normal(size=40)
+    head = first
+    for round in range(8):
+        heads = draw_models(random, head, 0.01)
+        if round >= 4:
+            heads[:2] = head - 0.4
+        models = [np.concatenate([backbone, own]) if is_flat else [backbone, own] for own in heads]
+        outcome = server.aggregate(dict(enumerate(models)))
+        head = outcome.value[-40:] if is_flat else outcome.value[1]
+    np.testing.assert_allclose(head, first + 0.08, atol=0.04)
+    assert set(outcome.excluded) == {0, 1}
+
+
+def test_drifting_gradients_that_agree_loosely_are_measured_from_zero():
+    random = np.random.default_rng(0)
+    guessing, knowing = byzflow.RobustServer(), byzflow.RobustServer()
+    first, second = random.normal(size=(2, 200))
+    biases = 0.4 * random.normal(size=(5, 200))
+    for round in range(8):
+        gradients = dict(enumerate(COURSES["turning"](first, second, round) + biases - biases.mean(0)))
+        expected = knowing.aggregate(gradients, start=np.zeros(200)).value
+        np.testing.assert_allclose(guessing.aggregate(gradients).value, expected, atol=1e-12)
+    assert not guessing.aggregate(dict.fromkeys(range(5))).value.any()
