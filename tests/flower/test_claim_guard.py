@@ -136,6 +136,12 @@ def test_an_unusual_id_stays():
     assert cap_claims(claims)[-1] == [100, 4711]
 
 
+@pytest.mark.parametrize(("positives", "expected"), [(60, 60), (101, 2), (-60, 0)])
+def test_the_count_of_a_rare_class_stays_if_the_site_has_that_many_examples(positives, expected):
+    claims = [(100, {"true-positives": count}) for count in (0, 0, 1, 2, positives)]
+    assert cap_claims(claims)[-1] == [100, expected]
+
+
 def test_a_liar_gains_nothing_if_honest_clients_are_missing():
     assert cap_claims([HONEST_CLAIM, (900, {"accuracy": 0.0, "correct": 0})]) == [[100, 0.9, 90], [100, 0.0, 0]]
 

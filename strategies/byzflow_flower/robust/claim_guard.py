@@ -100,13 +100,16 @@ class ClaimGuard:
         weights = np.where(examples <= declared, np.minimum(examples, common_cap), examples)
         for metric in metrics:
             for client in metric.find_extreme_clients(examples, weights, f):
-                reported = [capped[other][metric.key] for other in metric.clients]
                 row = metric.clients.index(client)
-                capped[client] = {**capped[client], metric.key: clip_numbers(reported, f)[row]}
-                effect = (
-                    'Your code gets it clipped. If you trust the clients, pass function_metrics="raw", or '
-                    'strategy_metrics="own" for a step of your strategy'
-                )
+                if metric.could_count_examples(row, examples[client]):
+                    effect = "Your code gets it unchanged, since one site may hold most examples of a class"
+                else:
+                    reported = [capped[other][metric.key] for other in metric.clients]
+                    capped[client] = {**capped[client], metric.key: clip_numbers(reported, f)[row]}
+                    effect = (
+                        'Your code gets it clipped. If you trust the clients, pass function_metrics="raw", or '
+                        'strategy_metrics="own" for a step of your strategy'
+                    )
                 if has_nan(capped[client][metric.key]):
                     effect = "If your code averages this metric, let it skip NaN"
                 warn(
@@ -159,6 +162,11 @@ class _Metric:
             return value
         scaled = (numbers * (cap / examples)).tolist()
         return scaled if isinstance(value, list) else scaled[0]
+
+    def could_count_examples(self, row: int, examples: float) -> bool:
+        """Return whether a row of `values` could count some of its client's examples, as true positives do."""
+        numbers = self.values[row]
+        return self.is_count and bool(((numbers >= 0) & (numbers <= examples) & (numbers % 1 == 0)).all())
 
     def find_extreme_clients(self, examples: Floats, weights: Floats, f: int) -> list[int]:
         """Return at most f clients that each move the mean much. A count must do so per example too.
