@@ -53,7 +53,7 @@ def make_best_checkpoint():
 def store_outdated_model():
     """The model's file keeps round 1, although the checkpoint has two better rounds."""
     make_federation(make_best_checkpoint()).train(rounds=1)
-    with mock.patch("byzflow.federation.runtime.model_writer.save_model", side_effect=NotWritten("no space")):
+    with mock.patch("byzflow.federation.runtime.model_slot.save_model", side_effect=NotWritten("no space")):
         try:
             make_federation(make_best_checkpoint()).train(rounds=2)
         except NotWritten:
