@@ -37,7 +37,7 @@ PICTURE = ROOT / "docs" / "three_cases.png"
 TASKS = draw_tasks("all", drawn.KNOWN_SEED)
 BACKDOOR_TASKS = draw_tasks("backdoors", drawn.KNOWN_SEED)
 SCREENED = ADVISED["fixed f"]
-VETTED = ADVISED["minority"] + drawn.SUFFIXES[WITHOUT_F]
+VETTED = drawn.KNOWN_VETTED + drawn.SUFFIXES[WITHOUT_F]
 EXAMINED = [SCREENED, VETTED, ADVISED["gossip"]]
 """The aggregators whose weaknesses the page lists."""
 VERDICT_HEADERS = "| verdict with |", "| healthy runs with a suspect"
