@@ -1,7 +1,10 @@
 """The next epoch continues the data of a rank that has more than the others."""
 
+from unittest import mock
+
 import pytest
 
+from byzflow_lightning.ddp.stream_cursor import StreamCursor
 from tests.lightning.shared_ranks import call_on_ranks
 from tests.lightning.uneven_streams import LOADERS, read_batches
 
@@ -27,3 +30,11 @@ def test_a_resumed_run_continues_them_too(kind, saves_on_epoch_end):
 @pytest.mark.parametrize("kind", ["stream", "sized"])
 def test_a_limit_of_the_user_begins_each_epoch_anew(kind):
     assert call_on_ranks(3, read_batches, kind, {"limit_train_batches": 2}) == (3 * [4 * [0, 1]], [])
+
+
+def test_rereading_is_no_stall_and_may_pass_the_end_of_new_data():
+    cursor = StreamCursor()
+    cursor.note_progress = mock.Mock()
+    cursor.move_to(5)
+    assert list(cursor.begin_epoch(lambda: iter(range(3)))) == [0, 1, 2]
+    assert cursor.note_progress.call_count == 3

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from tests.lightning.shared_ranks import call_on_ranks, run_scenario_once
-from tests.lightning.validation_outliers import EPOCHS, HARD_RANK, NAMES, evaluate, validate
+from tests.lightning.validation_outliers import EPOCHS, HARD_RANK, NAMES, count_progress, evaluate, validate
 from tests.tiers import weekly_case
 
 pytestmark = pytest.mark.slow
@@ -46,6 +46,10 @@ def test_a_rank_that_lies_only_in_validation_chooses_no_checkpoint(liar, lies_in
 def test_invented_samples_buy_no_weight():
     honest, inflated = (run("auto", liar=liar, lies_in="batch size", factor=100)[0][0][-1] for liar in (None, 2))
     assert inflated["weighted"] == pytest.approx(honest["weighted"], abs=0.2)
+
+
+def test_a_check_is_no_stall_and_reads_its_two_batches_once_more_for_the_last_hook():
+    assert call_on_ranks(4, count_progress, 100) - call_on_ranks(4, count_progress, 0) == 4
 
 
 def test_a_lie_about_a_second_loader_is_refuted():

@@ -106,6 +106,18 @@ def validate(protection, settings, suspects=()):
     return gather_from_ranks(module.history), {one.monitor: Path(one.best_model_path).stem for one in savers}
 
 
+def count_progress(hard_error):
+    """Return the progress that the watch for stalls has seen, without the Trainer's own validation steps."""
+    counts = []
+
+    def read_progress(trainer, module):
+        counts.append(trainer.strategy._stall_watch.timer.progress)
+
+    reader = pl.callbacks.LambdaCallback(on_validation_end=read_progress)
+    fit_on_ranks(build_seeded(lambda: Validator(hard_error)), {}, {"num_sanity_val_steps": 0}, reader, RobustDDP())
+    return counts[0]
+
+
 class BadLabels(pl.LightningModule):
     def __init__(self):
         super().__init__()

@@ -5,7 +5,7 @@ Each runs the module's validation hooks alone, and then undoes their changes. Ca
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from functools import partial
 from importlib import import_module
@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Any
 
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.hooks import get_unwrapped_method
+from byzflow_lightning.ddp.hooks import do_nothing, get_unwrapped_method
 from byzflow_lightning.ddp.metric_outliers import SIZE
 from byzflow_lightning.ddp.metric_states import MetricStates
 from byzflow_lightning.ddp.metrics import mark_unsynced
@@ -36,6 +36,7 @@ class Recheck:
         self._description: Numbers | None = None
         self._values: dict[tuple[int, bool], Values] = {}  # by the rank, and whether that hook has run
         self.has_run_last_hook = False
+        self.note_progress: Callable[[], None] = do_nothing
 
     def end_validation(self) -> None:
         self._description = None
@@ -77,7 +78,7 @@ class Recheck:
         trainer = self._trainer
         schedulers = [vars(config.scheduler) for config in trainer.lr_scheduler_configs]
         groups = [optimizer.param_groups for optimizer in trainer.optimizers]
-        evaluation = _Evaluation(trainer, self._states)
+        evaluation = _Evaluation(trainer, self._states, self.note_progress)
         with ExitStack() as stack:
             stack.enter_context(
                 discard_changes((trainer.lightning_module, vars(trainer), vars(self._loop), schedulers, groups))
@@ -92,8 +93,9 @@ class Recheck:
 class _Evaluation:
     """Lightning's validation loop without callbacks. It changes the Trainer and the module."""
 
-    def __init__(self, trainer: Any, states: MetricStates) -> None:
+    def __init__(self, trainer: Any, states: MetricStates, note_progress: Callable[[], None]) -> None:
         self.values: Values = {}
+        self._note_progress = note_progress
         self._trainer = trainer
         self._module = trainer.lightning_module
         self._states = states
@@ -113,6 +115,7 @@ class _Evaluation:
             shown_index = loader_index if len(loaders) > 1 else None
             for index, batch in enumerate(islice(read_shard(loader, rank), limit)):
                 self._batches += 1
+                self._note_progress()
                 with suppress(Exception):  # a step that fails or communicates keeps what it has logged so far
                     self._run_step(connector, batch, index, shown_index)
             connector.epoch_end_reached()

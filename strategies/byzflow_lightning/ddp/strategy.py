@@ -248,7 +248,14 @@ class RobustRanks(Base):
         watch = self._stall_watch = StallWatch(trainer, self.reducer.fault_log, self._list_unfit_ranks)
         watch.judge.stall_timeout = self._stall_timeout
         watch.time_waits(self._run, "agree_on_metrics")
+
+        def note_progress() -> None:  # of batches that no loop of the Trainer counts
+            watch.timer.progress += 1
+
+        assert self._run is not None
+        self._run.recheck.note_progress = note_progress
         if self._fetching is not None:
+            self._fetching.cursor.note_progress = note_progress
             watch.time_waits(self._fetching, "vote_on_step")
         if isinstance(self.model, DistributedDataParallel):
             self.reducer._wrap_reduction(lambda reduce_bucket: partial(watch.send_bucket, reduce_bucket))

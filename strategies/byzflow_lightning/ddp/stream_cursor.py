@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from logging import getLogger
@@ -10,6 +9,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from byzflow_lightning.ddp.hooks import do_nothing
 from byzflow_lightning.ddp.loaders import MissingBatch
 
 log = getLogger("byzflow_lightning")
@@ -21,6 +21,7 @@ class StreamCursor:
 
     def __init__(self) -> None:
         self.start = 0  # the batches before this epoch; once it has ended, those before the next one
+        self.note_progress: Callable[[], None] = do_nothing
         self.has_ended = False
         self.is_open = False  # whether `_batches` continue at `start`
         self._batches: Iterator[Any] = iter(())
@@ -42,7 +43,8 @@ class StreamCursor:
 
     def _read_batches(self, open_data: Callable[[], Iterator[Any]], was_open: bool) -> Iterator[Any]:
         if not was_open:  # the loader is new, as after a resume
-            deque(islice(self._batches, self.start), maxlen=0)
+            for _ in islice(self._batches, self.start):
+                self.note_progress()
             self._position = self.start
         may_restart = self.start > 0
         yield from self._unused
