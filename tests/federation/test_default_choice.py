@@ -167,6 +167,16 @@ def test_a_state_of_a_median_without_f_loads():
     assert server.aggregate(dict.fromkeys(range(3), torch.ones(2))).value.tolist() == [1, 1]
 
 
+def test_a_stored_server_that_named_no_aggregator_continues_with_auto():
+    earlier = byzflow.RobustServer("arc | caf", f=1)
+    vars(earlier._runner.rule)["aggregator"] = None
+    resumed = byzflow.RobustServer(None, f=1)
+    resumed.load_state_dict(earlier.state_dict())
+    for server in resumed, pickle.loads(pickle.dumps(earlier)):
+        assert repr(server) == repr(byzflow.RobustServer(f=1))
+        assert server.aggregate(dict.fromkeys(range(3), torch.ones(2))).value.tolist() == [1, 1]
+
+
 def test_a_pickled_server_takes_todays_rule_and_keeps_its_exclusions(monkeypatch, caplog):
     def make_updates():
         return {site: (-1 if site == 0 else 1) * (1 + 0.1 * torch.randn(50)) for site in range(5)}
