@@ -31,9 +31,10 @@ CLIENT_POOL_FILE = (
     ROOT / "strategies" / "byzflow_flower/grids/client_pool.py"
 )  # a simulation sends them to its own workers
 LOSS_POOL_FILE = CORE / "actors" / "loss_pool.py"  # a server sends its loss to workers that accept code
-STRATEGY_STATE_FILE = (
-    ROOT / "strategies" / "byzflow_flower/robust/strategy_state.py"
-)  # pickles into a hash, and loads nothing
+DIGEST_FILES = {  # they pickle into a hash, with these names of the module, and load nothing
+    ROOT / "strategies/byzflow_flower/robust/strategy_state.py": {"Pickler", "PickleBuffer", "HIGHEST_PROTOCOL"},
+    ROOT / "strategies/byzflow_lightning/reducer/samplers.py": {"Pickler"},
+}
 
 
 def find_imported_packages(code: str) -> set[str]:
@@ -89,7 +90,7 @@ def test_nothing_unpickles_but_the_processes_of_one_owner() -> None:
             IMAGE_READER_FILE,
             CLIENT_POOL_FILE,
             LOSS_POOL_FILE,
-            STRATEGY_STATE_FILE,
+            *DIGEST_FILES,
         ), file
         if f"byzflow.transport.{OBJECT_TRANSPORT_FILE.stem} import" in code:
             # between a process and its child, over a socket without a name; and on a cluster of one owner
@@ -103,12 +104,13 @@ def test_nothing_unpickles_but_the_processes_of_one_owner() -> None:
             assert file.name in users or file == ROOT / "plugins/byzflow_ray/backend.py"
 
 
-def test_the_digest_of_a_strategy_loads_nothing() -> None:
-    code = STRATEGY_STATE_FILE.read_text()
+@pytest.mark.parametrize("file", DIGEST_FILES, ids=lambda file: file.stem)
+def test_a_digest_loads_nothing(file: Path) -> None:
+    code = file.read_text()
     assert find_unpicklers(code) == {"pickle"}
     uses = {ast.unparse(node) for node in ast.walk(ast.parse(code)) if isinstance(node, ast.Attribute)}
     assert {name.partition("(")[0] for name in uses if name.startswith("pickle.")} == {
-        f"pickle.{name}" for name in ("Pickler", "PickleBuffer", "HIGHEST_PROTOCOL")
+        f"pickle.{name}" for name in DIGEST_FILES[file]
     }
 
 
