@@ -230,6 +230,8 @@ def test_a_sweep_of_version_0_3_keeps_its_table_until_it_is_trained_again(tmp_pa
     monkeypatch.chdir(shutil.copytree(STORED_BY_0_3, tmp_path / "sweep"))
     write_mnist(Path("data"))
     table = Path("table.txt").read_text()
+    # The translation declares that f follows the attackers, so that difference needs no note.
+    table = table.replace(next(part for part in table.split("\n\n") if "Set aggregation.f" in part) + "\n\n", "")
     for words in (["report"], ["sweep"]):
         result = invoke_cli(*words, "config.json")
         assert result.stdout == table
