@@ -143,8 +143,8 @@ class NoiseModule(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), 0.01)
 
 
-def fit(checkpoint=None, event=None, epochs=4):
-    callback = RobustDDP()
+def fit(checkpoint=None, event=None, epochs=4, aggregator=None):
+    callback = RobustDDP(aggregator)
     fit_on_ranks(NoiseModule(event), {}, {"max_epochs": epochs}, callback, ckpt_path=checkpoint)
     verdict = None if get_rank() else byzflow.make_verdict(callback)
     return str(callback.reducer.aggregator), verdict

@@ -189,11 +189,13 @@ def collect_logger_output() -> dict[str, Any]:
     folder = Path(make_shared_folder())
     module = build_seeded(lambda: NetWithAttacker("flipped loss"))
     options = {"logger": CSVLogger(folder), "log_every_n_steps": 1}
+    robust = RobustDDP("arc | caf", f=1)
     with capture_log_lines() as lines:
-        trainer = fit_on_ranks(module, {}, {"max_epochs": 2, "limit_train_batches": 10, **options}, RobustDDP(f=1))
+        trainer = fit_on_ranks(module, {}, {"max_epochs": 2, "limit_train_batches": 10, **options}, robust)
     header = next(folder.rglob("metrics.csv")).read_text().splitlines()[0] if get_rank() == 0 else ""
     short = {"max_epochs": 1, "limit_train_batches": 2}
-    silent = fit_on_ranks(build_seeded(lambda: NetWithAttacker("flipped loss")), {}, short, RobustDDP(f=1, audit=False))
+    unaudited = RobustDDP("arc | caf", f=1, audit=False)
+    silent = fit_on_ranks(build_seeded(lambda: NetWithAttacker("flipped loss")), {}, short, unaudited)
     return {
         "header": header.split(","),
         "bar": sorted(trainer.progress_bar_metrics),

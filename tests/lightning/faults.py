@@ -104,7 +104,7 @@ def fit_with_late_nan_hook():
     pair, refusal = dist.new_group([0, 1]), None
     if get_rank() < 2:
         try:
-            RobustReducer(f=1).attach(DistributedDataParallel(sharded.make_network(), process_group=pair))
+            RobustReducer("median", f=1).attach(DistributedDataParallel(sharded.make_network(), process_group=pair))
         except NotEnoughSenders as error:
             refusal = str(error)
     return {"faults": faults, "refusal": refusal}

@@ -91,6 +91,7 @@ def train_under_attacks() -> dict[str, Any]:
         ("alie(z=40)", "nnm | trimmed_mean", {"f": 1}),
         ("flipped loss", "mean", {}),
         ("flipped loss", None, {"f": 1}),
+        ("flipped loss", "arc | caf", {"f": 1}),
         ("flipped loss", "median", {"f": 1}),
         ("nan", "mean", {}),
         ("nan", None, {"f": 1}),

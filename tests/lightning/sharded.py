@@ -86,7 +86,7 @@ def measure_aggregate_error(
     build: Callable[[nn.Sequential], nn.Module] = shard_model,
     *,
     fault: str = "garbage",
-    aggregator: str | None = None,
+    aggregator: str = "arc | caf",
     f: int = 1,
     by_layer: bool = True,
     passes: int = 1,
@@ -154,7 +154,7 @@ def run_hybrid_sharding() -> dict[str, Any]:
     """Two replicas of three ranks each, and a broken rank in the second one."""
     mesh = init_device_mesh("cpu", (2, 3), mesh_dim_names=("replica", "shard"))
     difference = measure_aggregate_error(lambda model: shard_model(model, mesh=mesh), teams=2)
-    reducer, model = RobustReducer(f=1), shard_model(make_network(), mesh=mesh)
+    reducer, model = RobustReducer("arc | caf", f=1), shard_model(make_network(), mesh=mesh)
     reducer.attach(model)
     for step in range(12):
         compute_loss(model, make_batch(step), "garbage").backward()

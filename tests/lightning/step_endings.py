@@ -24,7 +24,9 @@ def train(exchange, group=None, factor=1):
     net = nn.Sequential(nn.BatchNorm1d(8), nn.Linear(8, 1))
     model = fully_shard(net) if exchange == "FSDP" else nn.parallel.DistributedDataParallel(net, process_group=group)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.005)
-    reducer = RobustReducer(aggregate_in="reduce" if exchange == "reduce" else None)
+    reducer = RobustReducer(
+        aggregate_in="reduce" if exchange == "reduce" else None, exchangeable=None if group else True
+    )
     reducer.attach(model, overlap=exchange == "overlapped")
     torch.manual_seed(rank)
     blocked = []

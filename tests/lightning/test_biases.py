@@ -63,11 +63,20 @@ def test_the_log_says_once_that_most_ranks_drift_apart():
 
 
 @pytest.mark.slow
-def test_a_run_of_0_13_keeps_its_rule_and_a_new_run_does_not():
-    rule, verdict = call_on_ranks(4, biases.fit, OLD_CHECKPOINT, None, 5)
+def test_a_run_of_0_13_keeps_its_rule_if_that_is_named():
+    rule, verdict = call_on_ranks(4, biases.fit, OLD_CHECKPOINT, None, 5, "monitored_mean")
     assert (rule, verdict.first_round, verdict.suspects) == ("monitored_mean(f=1)", 11, [])
-    rule, verdict = call_on_ranks(4, biases.fit)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("checkpoint", "epochs", "first_step"), [(None, 4, 1), (OLD_CHECKPOINT, 5, 11)], ids=["new", "0.13"]
+)
+def test_a_new_or_resumed_run_finds_the_bias(checkpoint, epochs, first_step):
+    rule, verdict = call_on_ranks(4, biases.fit, checkpoint, None, epochs)
     assert rule == "monitored_mean(f=1, detect_bias=true, discount_repeats=true)"
+    assert verdict.first_round == first_step
+    assert [name[:6] for name in verdict.suspects] == ["rank 3"]
     assert "most in net.second.weight" in str(verdict)
 
 

@@ -40,6 +40,7 @@ trainer:
         n: 10
         f: 3
         attack: {attack}
+        aggregator: arc | caf
         split: byzflow_lightning.virtual_workers.split_loaders
 """
 
@@ -100,7 +101,7 @@ def test_an_attack_runs_from_yaml(tmp_path: Path) -> None:
             [
                 "RobustDDP('nnm(f=2) | trimmed_mean(f=2)', f=2)",
                 "VirtualWorkers(n=10, f=3, attack='alie(f=3, z=1.5)', aggregator='arc(f=3) | caf(f=3)')",
-                "arc(f=1) | caf(f=1)",
+                "monitored_mean(f=1, detect_bias=true, discount_repeats=true)",
             ],
         ),
     ],

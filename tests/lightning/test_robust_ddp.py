@@ -55,7 +55,7 @@ def test_one_attacker_of_four_ruins_the_mean_and_nothing_else(attack: str) -> No
 
 
 def test_an_attacker_is_named_though_its_gradients_are_finite() -> None:
-    report = run_scenario(train_under_attacks)["flipped loss / None"]
+    report = run_scenario(train_under_attacks)["flipped loss / arc | caf"]
     assert report["ignored"]["3"] > 0.9 * report["steps"]
     (line,) = [line for line in run_scenario(scenarios.collect_logger_output)["log"] if line.startswith("epoch 1")]
     assert re.search(r"rank 3\b.*\b100%", line)

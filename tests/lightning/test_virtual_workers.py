@@ -572,7 +572,7 @@ def test_a_mapping_without_a_loss() -> None:
 def test_a_resumed_run_is_the_same_bit_by_bit(package: str, rule: str, attack: str, tmp_path: Path) -> None:
     def fit_under_attack(epochs: int, ckpt_path: Path | None = None) -> tuple[Any, Any, VirtualWorkers]:
         module = make_module(package, optimizer=lambda p: torch.optim.Adam(p, lr=0.05))
-        workers = VirtualWorkers(12, 1, attack, rule)
+        workers = VirtualWorkers(12, 1, attack, rule, momentum=0.9)
         return (
             module,
             fit_module(module, make_loader(), workers, package=package, max_epochs=epochs, ckpt_path=ckpt_path),
