@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Any
 
 from byzflow_lightning import internals
+from byzflow_lightning.ddp.hook_writes import HookWrites
 from byzflow_lightning.ddp.hooks import do_nothing, get_unwrapped_method
 from byzflow_lightning.ddp.metric_outliers import SIZE
 from byzflow_lightning.ddp.metric_states import MetricStates
@@ -24,6 +25,10 @@ from byzflow_lightning.reducer.replay.side_effects import discard_changes, refus
 from byzflow_lightning.reducer.samplers import describe_datasets, find_distributed_sampler, read_shard, share_datasets
 
 Values = dict[tuple[str, int], float]  # by the name of a metric, and the number of batches before it was computed
+HOOKS = (
+    "on_validation_epoch_start", "on_validation_batch_start", "validation_step", "on_validation_batch_end",
+    "on_validation_epoch_end",
+)  # fmt: skip
 
 
 class Recheck:
@@ -78,11 +83,13 @@ class Recheck:
         trainer = self._trainer
         schedulers = [vars(config.scheduler) for config in trainer.lr_scheduler_configs]
         groups = [optimizer.param_groups for optimizer in trainer.optimizers]
-        evaluation = _Evaluation(trainer, self._states, self.note_progress)
+        module = trainer.lightning_module
+        owners = module, vars(trainer), vars(self._loop), schedulers, groups
         with ExitStack() as stack:
-            stack.enter_context(
-                discard_changes((trainer.lightning_module, vars(trainer), vars(self._loop), schedulers, groups))
-            )
+            snapshot = stack.enter_context(discard_changes(owners, map(partial(get_unwrapped_method, module), HOOKS)))
+            writes = HookWrites(snapshot.large_arrays)
+            stack.callback(writes.undo)
+            evaluation = _Evaluation(trainer, self._states, writes, self.note_progress)
             stack.enter_context(listen_to_collectives(refuse_collective))
             stack.enter_context(self._states.compute_alone(evaluation.note_value))
             with suppress(Exception):  # this rank then has no value, or only the earlier ones
@@ -93,8 +100,11 @@ class Recheck:
 class _Evaluation:
     """Lightning's validation loop without callbacks. It changes the Trainer and the module."""
 
-    def __init__(self, trainer: Any, states: MetricStates, note_progress: Callable[[], None]) -> None:
+    def __init__(
+        self, trainer: Any, states: MetricStates, writes: HookWrites, note_progress: Callable[[], None]
+    ) -> None:
         self.values: Values = {}
+        self._writes = writes
         self._note_progress = note_progress
         self._trainer = trainer
         self._module = trainer.lightning_module
@@ -106,6 +116,7 @@ class _Evaluation:
 
     def run(self, rank: int, loaders: list[Any], runs_last_hook: bool) -> None:
         trainer = self._trainer
+        trainer.save_checkpoint = do_nothing
         if trainer.loggers:
             trainer.loggers = [import_module(f"{internals.find_package(trainer)}.loggers.logger").DummyLogger()]
         results, connector = internals.replace_validation_results(trainer)
@@ -113,11 +124,17 @@ class _Evaluation:
         self._call_hook("on_validation_epoch_start")
         for loader_index, (loader, limit) in enumerate(zip(loaders, trainer.num_val_batches, strict=True)):
             shown_index = loader_index if len(loaders) > 1 else None
+            endings: set[type | None] = set()
             for index, batch in enumerate(islice(read_shard(loader, rank), limit)):
                 self._batches += 1
                 self._note_progress()
-                with suppress(Exception):  # a step that fails or communicates keeps what it has logged so far
+                try:
                     self._run_step(connector, batch, index, shown_index)
+                    endings.add(None)
+                except Exception as error:  # a step that communicates or writes a file keeps what it has logged so far
+                    endings.add(type(error))
+                if len(endings) > 1:  # a value might lack just the hard samples
+                    return
             connector.epoch_end_reached()
             self._states.compute_all()
         results.dataloader_idx = None
@@ -145,7 +162,8 @@ class _Evaluation:
 
     def _call_hook(self, name: str, *arguments: Any) -> Any:
         internals.set_running_hook(self._module, name)
-        return get_unwrapped_method(self._module, name)(*arguments)
+        with self._writes.watch_hook():
+            return get_unwrapped_method(self._module, name)(*arguments)
 
 
 def _log_alone(log: Any, *args: Any, **options: Any) -> None:

@@ -10,7 +10,7 @@ import pickle
 import random
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from copy import deepcopy
 from functools import partial
 from typing import Any
@@ -45,7 +45,8 @@ def describe_training_loaders(loaders: Sequence[Any]) -> Numbers:
     if not loaders or not all(map(_shuffles_over_ranks, loaders)):
         return {}
     batch_sizes = [_split_sampler(loader)[1] for loader in loaders]
-    return describe_datasets(loaders) | {BATCH_SIZES: _compute_checksum(batch_sizes)}
+    datasets = describe_datasets(loaders)
+    return datasets and datasets | {BATCH_SIZES: _compute_checksum(batch_sizes)}
 
 
 def are_exchangeable(descriptions: Sequence[Numbers], f: int) -> bool:
@@ -58,6 +59,8 @@ def describe_datasets(loaders: Sequence[Any]) -> Numbers:
     """Return the length of each loader's dataset, and a checksum of each field of a few samples."""
     description: Numbers = {}
     for index, loader in enumerate(loaders):
+        if not isinstance(loader.dataset, Sized):  # its sampler draws keys, which may be this rank's own
+            return {}
         description[f"{index} length"] = len(loader.dataset)
         try:
             first, second = _hash_samples(loader), _hash_samples(loader)
@@ -144,7 +147,10 @@ def _hash_samples(loader: Any) -> list[int]:
 
     A loader with workers gets one here too: a file that its dataset opens on first use must not open in this process.
     """
-    with discard_changes(_list_nested_datasets(loader.dataset)):
+    datasets = _list_nested_datasets(loader.dataset)
+    with discard_changes(datasets, [dataset.__getitem__ for dataset in datasets]) as snapshot:
+        if not all(isinstance(iterator, io.IOBase) for iterator in snapshot.iterators):
+            return []  # a sample may come from a stream, and the training would miss it
         _seed_generators()
         start_worker = partial(_start_seeded_worker, loader.worker_init_fn)
         indices = _choose_indices(loader)

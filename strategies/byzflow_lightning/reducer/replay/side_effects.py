@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from byzflow.common import torch_internals
 from byzflow.common.global_rngs import fork_global_rngs
+from byzflow_lightning.reducer.buffers.buffer_copies import is_dense
 from byzflow_lightning.reducer.program_collectives import listen_to_collectives
 
 MAX_DEPTH = 5
@@ -52,7 +53,7 @@ def isolate_module(
         seed_torch(seed)
         np.random.seed(seed)
         random.seed(seed)
-        snapshot = _Snapshot(stack, seed)
+        snapshot = Snapshot(stack, seed)
         for value in (module, *arguments):
             snapshot.add_value(value, 0)
         stand_ins: dict[int, Tensor] = {}
@@ -64,18 +65,24 @@ def isolate_module(
 
 
 @contextmanager
-def discard_changes(owner: object) -> Iterator[None]:
-    """Restore the generators and all that an object holds after the block. Meanwhile, modules' tensors are copies."""
+def discard_changes(owner: object, methods: Iterable[Any] = ()) -> Iterator[Snapshot]:
+    """Restore the generators, all that an object holds, and the variables that some bound methods name.
+
+    Within the block, modules' buffers and tensor attributes are copies. Writes into other tensors stay.
+    """
     with ExitStack() as stack:
         stack.enter_context(fork_global_rngs())
-        snapshot = _Snapshot(stack, seed=0)
+        snapshot = Snapshot(stack, seed=0)
         snapshot.is_strict = False
         snapshot.add_value(owner, 0)
+        for method in methods:
+            snapshot.add_variables(type(getattr(method, "__self__", None)), getattr(method, "__func__", method))
         for part in snapshot.modules:
+            snapshot.add_value(list(part.parameters(recurse=False)), 0)
             tables: list[Any] = [vars(part), torch_internals.get_own_buffers(part)]
             for table in tables:
                 table.update({name: value.clone() for name, value in table.items() if type(value) is Tensor})
-        yield
+        yield snapshot
 
 
 def _detach_module(module: nn.Module, stand_ins: dict[int, Tensor]) -> None:
@@ -103,18 +110,22 @@ def _make_stand_in(tensor: Tensor) -> Tensor:
     return stand_in
 
 
-class _Snapshot:
+class Snapshot:
     """Lets an ExitStack restore attributes, containers and generators, and the variables that a `forward` names."""
 
     is_strict = True  # whether a value that cannot be restored raises NotReplayable
 
     def __init__(self, stack: ExitStack, seed: int) -> None:
         self.modules: list[nn.Module] = []
+        self.large_arrays: list[np.ndarray] = []  # their values are not restored
+        self.iterators: list[Iterator[Any]] = []  # nor are these
         self._seed = seed
         self._seen: dict[int, Any] = {}
         self._stack = stack
 
     def add_value(self, value: Any, depth: int) -> None:
+        if not self.is_strict and is_dense(value):
+            self._stack.callback(_restore_memory, value, value.data)
         if isinstance(value, ATOMS) or id(value) in self._seen or depth > MAX_DEPTH:
             return
         self._seen[id(value)] = value
@@ -132,11 +143,14 @@ class _Snapshot:
         elif isinstance(value, np.ndarray):
             if value.flags.writeable and value.nbytes <= MAX_ARRAY_BYTES:
                 self._stack.callback(np.copyto, value, value.copy())
+            elif value.flags.writeable and value.flags.owndata:
+                self.large_arrays.append(value)
         elif isinstance(value, random.Random | np.random.RandomState | np.random.Generator | torch.Generator):
             self._seed_generator(value)
         elif isinstance(value, Iterator):
             if self.is_strict:
                 raise NotReplayable(f"it holds an iterator or file ({type(value).__name__}), which cannot be rewound")
+            self.iterators.append(value)
         elif hasattr(value, "__dict__") and _is_user_class(type(value)):
             self.add_value(vars(value), depth)
         if len(items) <= MAX_SEARCHED_ITEMS:
@@ -159,23 +173,23 @@ class _Snapshot:
         for name in attributes.keys() - _list_base_attributes():
             self.add_value(attributes[name], 1)
         if id(type(module)) not in self._seen:
-            self._add_variables(type(module))
+            self._seen[id(type(module))] = type(module)
+            self.add_variables(type(module), type(module).forward)
 
-    def _add_variables(self, module_class: Any) -> None:
-        """Add the class attributes, globals and closure variables that the `forward` of a class names."""
-        self._seen[id(module_class)] = module_class
-        forward = unwrap(module_class.forward)
-        if not (isinstance(forward, FunctionType) and _is_user_class(module_class)):
+    def add_variables(self, cls: type, method: Any) -> None:
+        """Add the class attributes, globals and closure variables that a method of a class names."""
+        method = unwrap(method)
+        if not (isinstance(method, FunctionType) and _is_user_class(cls)):
             return
-        for name in forward.__code__.co_names:
-            owners = [base for base in module_class.__mro__ if name in vars(base) and _is_user_class(base)]
+        for name in method.__code__.co_names:
+            owners = [base for base in cls.__mro__ if name in vars(base) and _is_user_class(base)]
             for owner in owners[:1]:
                 self._stack.callback(_restore_attribute, owner, name, vars(owner)[name])
                 self.add_value(vars(owner)[name], 1)
-            if name in forward.__globals__:
-                self._stack.callback(forward.__globals__.update, {name: forward.__globals__[name]})
-                self.add_value(forward.__globals__[name], 1)
-        for cell in forward.__closure__ or ():
+            if name in method.__globals__:
+                self._stack.callback(method.__globals__.update, {name: method.__globals__[name]})
+                self.add_value(method.__globals__[name], 1)
+        for cell in method.__closure__ or ():
             with suppress(ValueError):  # it is empty
                 self._stack.callback(setattr, cell, "cell_contents", cell.cell_contents)
                 self.add_value(cell.cell_contents, 1)
@@ -221,6 +235,11 @@ def _restore_items(container: Any, saved: list[Any]) -> None:
         container.clear()
         add_items = container.update if isinstance(container, set) else container.extend
         add_items(saved)
+
+
+def _restore_memory(tensor: Tensor, saved: Tensor) -> None:
+    if tensor.data_ptr() != saved.data_ptr():
+        tensor.data = saved
 
 
 def _restore_attribute(owner: type, name: str, value: Any) -> None:
