@@ -30,6 +30,8 @@ def test_a_resumed_run_continues_them_too(kind, saves_on_epoch_end):
 @pytest.mark.parametrize("kind", ["stream", "sized"])
 def test_a_limit_of_the_user_begins_each_epoch_anew(kind):
     assert call_on_ranks(3, read_batches, kind, {"limit_train_batches": 2}) == (3 * [4 * [0, 1]], [])
+    batches, _ = call_on_ranks(3, read_batches, kind, {"limit_train_batches": 4})  # just where the others' data end
+    assert batches[2] == BATCHES[1]
 
 
 def test_rereading_is_no_stall_and_may_pass_the_end_of_new_data():

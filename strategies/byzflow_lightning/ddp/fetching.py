@@ -252,6 +252,9 @@ class BatchReader:
 
     def _count_continued_batches(self, steps: int) -> int:
         """Return the length of this rank's loader if the other ranks, and no limit, have cut it to `steps`; else 0."""
+        limit = self._fetching.trainer.limit_train_batches
+        if isinstance(limit, int) and limit <= steps:
+            return 0
         lengths = [find_length(source.loader) or 0 for source in self._sources if source.length == steps]
         return max((length for length in lengths if length > steps), default=0)
 
