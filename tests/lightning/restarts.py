@@ -197,7 +197,8 @@ class Classifier(pl.LightningModule):
     def train_dataloader(self):
         if self.job.loader == "unequal":
             count = BATCHES + 2 * (self.global_rank == 2)
-            return DataLoader([make_batch(index, self.global_rank) for index in range(count)], batch_size=None)
+            batches = [make_batch(index, self.global_rank) for index in range(count)]
+            return DataLoader(batches, batch_size=None, generator=torch.Generator())  # so all ranks draw alike
         if self.job.loader != "plain":
             return {"stateful": StatefulLoader, "stream": Stream}[self.job.loader](self)
         parts = zip(*map(make_batch, range(BATCHES * RANKS)), strict=True)
