@@ -217,6 +217,20 @@ def test_a_frozen_layer_beside_the_heads_keeps_its_bits(pattern, frozen, shape, 
     assert sites.measure_error(heads[0]) < 0.9
 
 
+@pytest.mark.parametrize("shape", [(16, 16), (1000, 16)])
+def test_the_prefix_of_a_wrapper_makes_no_frozen_layer_a_head(shape):
+    heads = [f"{site}.weight" for site in ("leeds", "lyon", "graz", "turku", "oslo")]
+    sites = Sites(dict.fromkeys(heads, HEAD_SHAPE) | {"fc.weight": shape})
+
+    def wrap(model):
+        return {f"model.{name}": array for name, array in model.items()}
+
+    models = {site: wrap(sites.train([head], ["fc.weight"] if site == 4 else [])) for site, head in enumerate(heads)}
+    result = sites.server.aggregate(models, start=wrap(sites.first)).value
+    np.testing.assert_array_equal(result["model.fc.weight"], sites.first["fc.weight"])
+    assert (result["model.leeds.weight"] != sites.first["leeds.weight"]).all()
+
+
 @pytest.mark.parametrize("classes", [(4, 4, 4, 4), (2, 3, 4, 5)])
 @pytest.mark.parametrize("shape", [(32, 16), (4, 32), (16,)])
 def test_a_frozen_layer_without_a_name_keeps_its_bits(classes, shape):

@@ -40,7 +40,7 @@ def find_families(arrays: ArrayPasses, is_owner: Mask, f: int) -> Iterator[tuple
         owners = is_owner[group]
         stems = [_list_stems(names[index].split(".")[place]) for index in group]
         usual_stems = _find_usual_traits(stems, owners, f)
-        is_named = place > 0 or bool(usual_stems - {NUMBER})
+        is_named = _is_telling(pattern[0], arrays, f) or bool(usual_stems - {NUMBER})
         is_member = _match_shapes([shapes[index] for index in group], owners, f, is_named)
         if usual_stems:
             is_member &= [not usual_stems.isdisjoint(array_stems) for array_stems in stems]
@@ -53,6 +53,13 @@ def _is_personal(is_owner: Mask, f: int) -> bool:
         return False
     is_sole_owner = is_owner[is_owner.sum(1) == 1].any(0)
     return bool(is_owner.any(0).sum() > 2 * f or is_sole_owner.sum() > f + 1)
+
+
+def _is_telling(prefix: tuple[str, ...], arrays: ArrayPasses, f: int) -> bool:
+    """Return whether a prefix sets some arrays apart, as "heads" does. A wrapper's "model" also covers the backbone."""
+    covers_all = all(tuple(name.split(".")[: len(prefix)]) == prefix for name in arrays.names)
+    has_backbone = ((arrays.norms.l2 > 0).sum(1) > 2 * f).any()
+    return bool(prefix) and not (covers_all and has_backbone)
 
 
 def _list_stems(component: str) -> set[Hashable]:
