@@ -61,7 +61,7 @@ def compare_with_baselines(names=COMPARED_PROGRAMS):
     for k, (kind, name) in enumerate(pairs):
         fault = harness.FAULTS[k % 2], k // 2 % get_world_size()
         if kind == "loop":
-            reports[f"{kind}: {name}"] = loops.compare_with_baseline(loops.LOOPS[name], *fault)
+            reports[f"{kind}: {name}"] = loops.compare_with_baseline(name, *fault)
         else:
             reports[f"{kind}: {name}"] = harness.compare_with_baseline(PROGRAMS[name], kind, folder / str(k), *fault)
     return reports

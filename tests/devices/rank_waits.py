@@ -102,8 +102,8 @@ def make_fsdp2_options():
 def count_waits():
     """Case -> the waits of each step without byzflow, and with it."""
 
-    def make_robust_factory(*aggregator):
-        return lambda: [RobustDDP(*aggregator, **OPTIONS)]
+    def make_robust_factory(aggregator="arc | caf"):
+        return lambda: [RobustDDP(aggregator, **OPTIONS)]
 
     def make_watch_callbacks():
         return [RankWatch()]
@@ -114,7 +114,7 @@ def count_waits():
     )
     count_sharded = partial(count_waits_in_trainer, LoggingClassifier, options=make_fsdp2_options)
     cases = {
-        "RobustDDP": (count_default, make_robust_factory()),
+        "arc | caf": (count_default, make_robust_factory()),
         "accidents": (count_default, make_robust_factory("accidents")),
         "auto": (count_default, make_robust_factory("auto")),
         "median": (count_default, make_robust_factory("median")),
@@ -124,11 +124,16 @@ def count_waits():
             partial(count_waits_in_trainer, ClassifierWithBuffers, options=make_float16_options),
             make_robust_factory(),
         ),
+        "auto, buffers and loss scale": (
+            partial(count_waits_in_trainer, ClassifierWithBuffers, options=make_float16_options),
+            make_robust_factory("auto"),
+        ),
+        "auto, a rank with NaN": (partial(count_waits_in_trainer, ClassifierWithNanLoss), make_robust_factory("auto")),
         "manual optimization": (partial(count_waits_in_trainer, ManuallyOptimizedClassifier), make_robust_factory()),
         "a rank with NaN": (partial(count_waits_in_trainer, ClassifierWithNanLoss), make_robust_factory()),
         "RankWatch, loss scale": (count_scaled, make_watch_callbacks),
         "RobustDDP and RankWatch": (count_default, lambda: make_robust_factory()() + make_watch_callbacks()),
-        "FSDP2, 2 modules": (count_sharded, make_robust_factory()),
+        "FSDP2, 2 modules": (count_sharded, make_robust_factory("auto")),
         "FSDP2, RankWatch": (count_sharded, make_watch_callbacks),
         "FSDP1, 2 modules": (count_waits_in_fsdp1, lambda: [RobustReducer(**OPTIONS)]),
     }

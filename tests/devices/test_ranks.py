@@ -14,15 +14,17 @@ pytestmark = [
 ]
 
 # More waits than without byzflow: in a step, and in one that compares the replicas.
-# RobustDDP saves the two waits of Lightning's broadcast of SIGTERM.
+# RobustDDP saves the two waits of Lightning's broadcast of SIGTERM. With DDP, "auto" has one to check the shards.
 EXTRA_WAITS = {
-    "RobustDDP": (-1, 0),
+    "arc | caf": (-1, 0),
     "accidents": (-1, 0),
     "auto": (0, 1),
     "median": (-1, 0),
     "buffers": (0, 1),
     "loss scale": (0, 1),
     "buffers and loss scale": (1, 2),
+    "auto, buffers and loss scale": (2, 3),
+    "auto, a rank with NaN": (2, 3),
     "manual optimization": (0, 1),
     "a rank with NaN": (0, 1),
     "RankWatch, loss scale": (0, 0),
@@ -66,7 +68,8 @@ def test_the_host_waits_seldom(reports, capsys):
         for name, counts in totals.items()
     }
     assert extra == EXTRA_WAITS, {name: counts["byzflow"] for name, counts in reports["count_waits"].items()}
-    assert totals["RobustDDP"]["byzflow"][4] == totals["RobustDDP"]["byzflow"][USUAL_STEP]
+    for name in ("auto", "arc | caf"):
+        assert totals[name]["byzflow"][4] == totals[name]["byzflow"][USUAL_STEP]
 
 
 @pytest.mark.parametrize("name", WRAPPERS)

@@ -160,13 +160,13 @@ def train_with_fault(run):
         case "RobustDDP", _:
             return fit_faulty_gpt(run, fault, RobustDDP("accidents", f=1))[0]
         case "RankWatch", _:
-            return train_faulty_gpt_in_loop(run, fault, RankWatch)
+            return train_faulty_gpt_in_loop(run, fault, partial(RankWatch, exchangeable=True))
         case "both", "NaN":
             return fit_faulty_gpt(run, fault, RankWatch(), RobustDDP(f=1), accumulate_grad_batches=2)[0]
         case "both", _:
             return fit_faulty_gpt(run, fault, RobustDDP(f=1), RankWatch(every=1), max_steps=FIRST_FAULTY_STEP + 3)[0]
         case "Fabric", _:
-            return train_faulty_gpt_in_loop(run, fault, partial(RobustReducer, f=1), "Fabric")
+            return train_faulty_gpt_in_loop(run, fault, partial(RobustReducer, "arc | caf", 1), "Fabric")
         case "accumulation", _:
             return train_faulty_gpt_in_loop(run, fault, partial(RobustReducer, f=1), passes=2)
         case "FSDP", _:
@@ -203,9 +203,10 @@ class RareClassModule(pl.LightningModule):
 def collect_rare_sample_logs():
     """Return the lines that speak of rare samples or blame a rank, for each kind of reduction."""
     rules = ("accidents", "layerwise(rule=arc | caf)", RARE_SAMPLES_RULE)
-    reducers = {name: RobustReducer(f=1) for name in ("default", "overlap", "FSDP")}
+    make_reducer = partial(RobustReducer, "arc | caf", 1)
+    reducers = {name: make_reducer() for name in ("deferred", "overlap", "FSDP")}
     reducers |= {rule: RobustReducer(rule, 1) for rule in rules} | {"mean": RobustReducer("mean")}
-    reducers |= {"gather": RobustReducer(f=1, trust="gather"), "reduce": RobustReducer(f=1, aggregate_in="reduce")}
+    reducers |= {"gather": make_reducer(trust="gather"), "reduce": make_reducer(aggregate_in="reduce")}
     logs, steps = {}, MIN_CUTS + 6
     for name, reducer in reducers.items():
         module = RareClassModule()

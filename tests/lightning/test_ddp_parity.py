@@ -20,6 +20,7 @@ PARITY_CASES = weekly_except(
     [(kind, name) for kind in TYPICAL for name in TYPICAL[kind]],
 )
 TYPICAL_LOOPS = ("attach alone", "overlap", "buffers", "fully_shard", "accumulation", "GradScaler", "Fabric")
+TYPICAL_LOOPS += ("Fabric with two models",)
 PARITY_CASES += weekly_except([("loop", name) for name in LOOPS], [("loop", name) for name in TYPICAL_LOOPS])
 
 # With f > 0, these parts of an outcome may differ from plain DDP's, which takes them from rank 0.

@@ -242,7 +242,9 @@ def test_metrics_of_torchmetrics_are_agreed_upon() -> None:
 
 
 @pytest.mark.parametrize(
-    "case", weekly_except(FAULTS_OF_RANKS, [("nan", 0), ("best first", 3), ("raises", 0), ("stops", 3)]), ids=str
+    "case",
+    weekly_except(FAULTS_OF_RANKS, [("nan", 0), ("rising", 3), ("best first", 3), ("raises", 0), ("stops", 3)]),
+    ids=str,
 )
 def test_a_bad_rank_steers_no_callback(case: tuple[str, int]) -> None:
     """Early stopping, checkpoints by epoch and step, plateau schedulers; NaN, lies, errors and a wish to stop."""

@@ -149,6 +149,11 @@ def compute_held_out_loss(program, outcome=None):
         return float(module.loss(make_blobs(400, seed=1).tensors))
 
 
+def choose_aggregator(fault, has_loss_scale):
+    """With "auto", NaN is an overflow until the loss scale is down to 1, and these runs end before that."""
+    return "arc | caf" if has_loss_scale and fault == "nan" else "auto"
+
+
 def compare_with_baseline(program, kind, folder, fault, bad_rank):
     """Return how a program's runs with byzflow differ from the one without."""
     plain = run_program(program, kind, folder / "plain")
@@ -159,7 +164,7 @@ def compare_with_baseline(program, kind, folder, fault, bad_rank):
         auto_differences = list_differences(plain, auto, tolerance=program.tolerance)
     if get_rank():  # DDP gives the other ranks the buffers of rank 0 no sooner than in their next forward pass
         del plain["buffers"], mean["buffers"]
-    robust = RobustDDP(f=1)
+    robust = RobustDDP(choose_aggregator(fault, has_loss_scale=bool(plain["decisions"]["scale"])), f=1)
     attacked = run_program(
         program, kind, folder / "attacked", lambda: [robust], fault if get_rank() == bad_rank else None
     )
@@ -174,7 +179,10 @@ def compare_with_baseline(program, kind, folder, fault, bad_rank):
         "differences with auto": auto_differences,
         "disagreements": [line for _, other in rank_results for line in list_differences(shared, other, tolerance=0)],
         "not finite": [
-            name for values in shared["metrics"].values() for name, value in values.items() if not math.isfinite(value)
+            name
+            for stage, values in shared["metrics"].items()
+            for name, value in values.items()
+            if not math.isfinite(value) and not (fault == "nan" and stage in ("validate", "test"))  # as in plain DDP
         ],
         "losses": [
             compute_held_out_loss(program, outcome) for outcome in (None, plain if get_rank() == 0 else None, attacked)

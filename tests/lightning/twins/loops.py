@@ -31,6 +31,7 @@ from tests.lightning.rank_training import get_rank, get_rank_device, get_world_s
 from tests.lightning.ranks import silence_logs
 from tests.lightning.twins.harness import (
     FAULTS,
+    choose_aggregator,
     corrupt_batch,
     gather_from_ranks,
     gather_full_tensors,
@@ -203,11 +204,12 @@ def compute_held_out_loss(state):
     return float(cross_entropy(network(x), y).detach())
 
 
-def compare_with_baseline(loop, fault, bad_rank):
+def compare_with_baseline(name, fault, bad_rank):
+    loop, has_loss_scale = LOOPS[name], "GradScaler" in name or "16-mixed" in name
     expected = gather_from_ranks(run_loop(loop, []))[0]  # DDP's buffers are those of rank 0
     mean = run_loop(loop, [RobustReducer("mean")])
     auto = run_loop(loop, [RobustReducer("auto", f=1)])
-    reducer = RobustReducer(f=1)
+    reducer = RobustReducer(choose_aggregator(fault, has_loss_scale), f=1)
     attacked = run_loop(loop, [reducer], fault if get_rank() == bad_rank else None)
     rank_results = gather_from_ranks((list_differences(expected, mean, f"rank {get_rank()}"), attacked))
     states = (Network().state_dict(), expected["states"][-1], attacked["states"][-1])
@@ -395,7 +397,7 @@ def collect_refusals():
 def compare_loop(name):
     index = list(LOOPS).index(name)
     bad_rank = 1 if "GradScaler" in name else index // 2 % get_world_size()  # which overflows there anyway
-    return compare_with_baseline(LOOPS[name], FAULTS[index % 2], bad_rank)
+    return compare_with_baseline(name, FAULTS[index % 2], bad_rank)
 
 
 def main(arguments):
