@@ -39,6 +39,10 @@ class RankStatus:
         self.is_usable = True
         self.is_loss_nan = None
 
+    def read_is_usable(self) -> bool:
+        """Return whether the gradient counts. For a loss on a GPU, this waits for the forward pass."""
+        return self.is_usable and not (self.is_loss_nan is not None and bool(self.is_loss_nan.read()))
+
     def mark_unusable(self, gradient: Tensor) -> None:
         """Write NaN into a flat gradient that must not count. One NaN is enough for all ranks to reject it."""
         if not self.is_usable:
