@@ -197,7 +197,7 @@ def compare_environments():
     """The same trainings without float64, with the device as the default one, and on each path for small messages."""
     data, reports = make_faulty_data(), {}
 
-    def train_in_context(context):
+    def train_in_context(context, has_loss_scale):
         module, watch = build_seeded(ClassifierWithPreloadedData), RankWatch(every=1)
         with capture_log_lines() as lines, context():
             outputs = [
@@ -205,7 +205,7 @@ def compare_environments():
                 for name, aggregator in (("DDP", "accidents"), ("FSDP1", "median"), ("FSDP2, hybrid", None))
             ]
             train_wrapped_model(DistributedDataParallel, watch, data[:3])
-            options = {} if context is refuse_float64 else make_float16_options()  # torch's scaler needs float64
+            options = make_float16_options() if has_loss_scale else {}
             trainer = fit_on_ranks(module, {}, options | OWN_DATA, RobustDDP(f=1), RankWatch(every=1))
             outputs += [
                 harness.gather_full_tensors(module.state_dict()),
@@ -214,7 +214,7 @@ def compare_environments():
             suspects = watch.suspects()
         return [outputs, suspects], lines
 
-    expected, _ = train_in_context(nullcontext)
+    expected = {has_loss_scale: train_in_context(nullcontext, has_loss_scale)[0] for has_loss_scale in (False, True)}
     contexts = {
         "refuse_float64": refuse_float64,
         "default_device": use_default_device,
@@ -223,9 +223,11 @@ def compare_environments():
         "only_gloo": use_only_gloo,
     }
     for name, context in contexts.items():
-        actual, lines = train_in_context(context)
+        has_loss_scale = context is not refuse_float64  # torch's scaler needs float64
+        actual, lines = train_in_context(context, has_loss_scale)
         notices = [line for line in lines if "GLOO_SOCKET_IFNAME" in line]
-        reports[name] = {"differences": gather_output_differences(expected, actual), "notices": len(notices)}
+        differences = gather_output_differences(expected[has_loss_scale], actual)
+        reports[name] = {"differences": differences, "notices": len(notices)}
     return reports
 
 
