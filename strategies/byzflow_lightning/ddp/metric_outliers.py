@@ -123,7 +123,8 @@ class MetricOutliers:
             is_refuted = len(seen) - confirmations > self._f
             if self.trainer.training and self._rule.has_exchangeable_ranks():
                 # There, a hard sample raises a value, and the next shuffle deals it to any rank.
-                is_refuted = values[rank] < median or rank in last_doubted
+                repeats = rank in last_doubted or self.was_left_out(f"{strip_step_or_epoch(name)}_step", rank)
+                is_refuted = values[rank] < median or repeats
             if is_refuted or rank in absurd or rank in self._suspects:
                 faulty.add(rank)
             elif self.trainer.validating and not name.startswith(SIZE):  # own datasets often differ in size
