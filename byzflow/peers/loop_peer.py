@@ -41,6 +41,7 @@ from byzflow.verdicts.pace import MIN_DELAY_S, StepTimes
 log = getLogger("byzflow")
 FIRST, TRAINED, DONE, MIXED = STATE_TYPES = ("first", "trained", "done", "mixed")
 LEAVING = "leaving"
+FINISHED_EARLY = "it had finished its training, so the later mixes lack its data"
 MAX_TIMEOUTS = 2  # in a row; then a late peer must first show that it is fast enough
 
 
@@ -87,6 +88,8 @@ class LoopPeer(LinkedNode):
         self.is_over = False
         self.unfinished: list[NodeId] = []
         """The peers that still trained when the run ended."""
+        self.finished: list[NodeId] = []
+        """The peers whose loops had ended in the latest round."""
         self.has_uncertain_result = False
         """Whether the last median lacked a model that may have reached other peers, and changed theirs."""
         self._round = 0  # the next one to finish
@@ -134,6 +137,7 @@ class LoopPeer(LinkedNode):
         self._has_trained = not is_unchanged(state.parameters, self.state.parameters)
         offers = await self._exchange_offers(Offer(type, state))
         done = self._leavers | {node for node, offer in offers.items() if offer.type == DONE}
+        self.finished = sorted(done)
         self.is_over = len(done) > self._f or done >= offers.keys()
         is_behind = offers[self.id].state is None or sum(offer.type == MIXED for offer in offers.values()) > self._f
         if self.is_over or is_behind or type == DONE:
@@ -171,8 +175,10 @@ class LoopPeer(LinkedNode):
             self.network.post([node], NOTICE, list(notice), received.round)
         report = self.notices.add_findings(report)
         facts = {"connected": self.network.linked, **self._measure_traffic(), **report}
-        facts["missing"] = received.missing
-        facts["absent"] = self._explain_missing(received.missing)
+        facts["absent"] = self._explain_missing(received.missing) | dict.fromkeys(self.finished, FINISHED_EARLY)
+        facts["missing"] = tuple(facts["absent"])
+        if "loss" in facts.get("basis", {}):
+            facts["basis"] = {**facts["basis"], "is_loss_of_sites": True}
         facts["refused"] = self._pop_new_refusals()
         if delays := self._times.summarize(min(MIN_DELAY_S, self._timeout)):
             facts["basis"] = {**facts.get("basis", {}), **delays, "host": PEER.name}

@@ -77,13 +77,13 @@ class PeerLog:
         self._states = {**self._states, PARTITION: text}
         self.needs_attention = True
 
-    def add_ending(self, index: NodeId, unfinished: Sequence[NodeId], f: int) -> None:
+    def add_ending(self, index: NodeId, unfinished: Sequence[NodeId], finished: Sequence[NodeId], f: int) -> None:
         if not unfinished:
             return
         text = (
             f"The run was cut short for {join_names(map(name_node, unfinished), MAX_NAMES)}, because more than f={f} "
-            "peers had finished. Next: unless those stopped early on purpose, let all peers mix equally often, in "
-            "Lightning with the same every_n_steps and max_steps."
+            f"peers had finished: {join_names(map(name_node, finished), MAX_NAMES)}. Next: unless those stopped early "
+            "on purpose, let all peers mix equally often, in Lightning with the same every_n_steps and max_steps."
         )
         self._states = {**self._states, CUT_SHORT: text}
         self.needs_attention |= index in unfinished

@@ -61,7 +61,7 @@ def test_healthy_peers_end_quietly_with_one_model(count, f, caplog):
 
 
 @pytest.mark.parametrize(("step", "kind"), [(-4.0, "suspect"), (math.nan, "rejected")])
-def test_a_faulty_peer_is_named_and_one_that_ends_early_is_not(step, kind):
+def test_a_faulty_peer_is_named_and_one_that_ends_early_is_only_missing(step, kind):
     models = make_models(5)
 
     def run_site(peers, index):
@@ -71,7 +71,8 @@ def test_a_faulty_peer_is_named_and_one_that_ends_early_is_not(step, kind):
                 peer.mix()
         return [(finding.participant, finding.kind) for finding in make_verdict(peer).findings]
 
-    assert run_sites(run_site, 5)[:4] == [[("node 4", kind)]] * 4
+    named = [("node 4", kind), ("node 3", "missing")]
+    assert run_sites(run_site, 5)[:4] == [named, named, named, named[:1]]
     assert are_equal(models)
     assert models[0][1].bias.min() > 6
 
