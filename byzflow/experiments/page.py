@@ -31,6 +31,9 @@ svg text { font: 10px system-ui, sans-serif; fill: #555 } .bad { color: #a33b00 
 .verdict :is(th, td) { text-align: left; vertical-align: top; padding: .4rem .7rem; border-bottom: 1px solid #ccc }
 .verdict th { font-weight: 600 } .verdict td::first-letter { text-transform: uppercase }
 .shares { overflow-x: auto } .shares svg { max-width: none } .shares text { font-size: 12px }
+.rounds { border-collapse: collapse } .rounds :is(th, td) { text-align: left; padding: .25rem .7rem; min-width: 0;
+  border-bottom: 1px solid #ddd; white-space: nowrap } .rounds td:nth-of-type(3) { white-space: normal }
+.rounds td small { display: inline; margin-left: .4rem }
 summary { cursor: pointer; padding: .2rem 0 } details .maps { margin: .4rem 0 1rem }
 @media print { body { margin: 0; max-width: none } }
 """

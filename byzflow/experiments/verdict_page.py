@@ -1,4 +1,4 @@
-"""The verdict of a run as HTML, and the picture of the participants' shares by round."""
+"""The verdict of a run as HTML, and the pictures of shares and losses by round."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ from math import inf
 from statistics import fmean
 
 from byzflow.errors import sanitize_line
+from byzflow.experiments.page import COLOURS
 from byzflow.verdicts.participants import Entry
 from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import MAX_LINE_CHARS, Verdict, needs_attention, split_verdict
 
 MAX_ROWS, MAX_COLUMNS, MAX_NAME_CHARS = 40, 60, 40
 ROW_HEIGHT, MAX_WIDTH, MAX_CELL_WIDTH, CHAR_WIDTH = 18, 780, 40, 7.5
+WIDTH, HEIGHT, MARGIN = 460, 170, 52  # of a curve
+MAIN_COLOUR = COLOURS[1]
 SHARE_COLOURS = {
     0.25: "#b35806",
     0.5: "#f1a340",
@@ -113,3 +116,40 @@ def _render_legend(has_shares: bool, unit: str) -> str:
     key = "".join(f'<span><b style="color:{colour}">■</b> {text}</span> ' for colour, text in pairs)
     meaning = "A share is a participant's weight in the result, divided by its weight in the mean. So 1 is usual."
     return f'<h2>Weights by round</h2><p>{meaning}</p><p class="key">{key}{marks}</p>'
+
+
+def render_validation_loss(rounds: Sequence[Round]) -> str:
+    """Return the curve of the model's validation loss after each round; "" without validation data."""
+    losses = {}
+    for round in rounds:
+        if "loss" in round.basis and not (round.lacks_majority or round.problem):  # those repeat an old loss
+            losses[round.number - 1] = round.basis["loss"]
+        if "next_loss" in round.basis:
+            losses[round.number] = round.basis["next_loss"]
+    if not losses:
+        return ""
+    first, last = min(losses), max(losses)
+    start = f"after round {first}" if first else "at the start"
+    caption = f"{losses[first]:.3g} {start}, {losses[last]:.3g} after round {last}"
+    curve = draw_curve(losses, bottom=min(0.0, *losses.values()))
+    return f"<h2>Validation loss</h2><figure><figcaption>{caption}</figcaption>{curve}</figure>"
+
+
+def draw_curve(values: Mapping[int, float], top: float | None = None, bottom: float = 0.0) -> str:
+    """Return values by round as SVG, from `bottom` to `top`, by default the largest. Lower ones are clipped."""
+    top = top or max([0.0, *values.values()])
+    if top == bottom:
+        top = bottom + 1.0
+    last = max([1, *values])
+    points = []
+    for round, value in values.items():
+        height = (max(bottom, value) - bottom) / (top - bottom)
+        points.append(f"{MARGIN + (WIDTH - MARGIN - 8) * round / last:.1f},{HEIGHT - 20 - (HEIGHT - 32) * height:.1f}")
+    return (
+        f'<svg width="{WIDTH}" height="{HEIGHT}" viewBox="0 0 {WIDTH} {HEIGHT}" role="img">'
+        f'<path d="M{MARGIN} 12V{HEIGHT - 20}H{WIDTH - 8}" fill="none" stroke="#999"/>'
+        f'<text x="{MARGIN - 5}" y="16" text-anchor="end">{top:.3g}</text>'
+        f'<text x="{MARGIN - 5}" y="{HEIGHT - 17}" text-anchor="end">{bottom:.3g}</text>'
+        f'<text x="{WIDTH - 8}" y="{HEIGHT - 5}" text-anchor="end">round {last}</text>'
+        f'<polyline points="{" ".join(points)}" fill="none" stroke="{MAIN_COLOUR}" stroke-width="1.8"/></svg>'
+    )

@@ -56,6 +56,8 @@ def judge_participants(
     for name in dict.fromkeys(name for kind in KINDS for name in by_kind[kind]):
         usage = usages[name]
         texts = {kind: by_kind[kind][name] for kind in KINDS if name in by_kind[kind]}
+        if SERVED_BADLY in texts and usage.is_often(usage.dropped):  # the server's measurement comes before a score
+            texts[SERVED_BADLY] = texts.pop(SERVED_BADLY)
         gravest = next(iter(texts))
         compared = [kind for kind in (SUSPECT, LOW_SHARE, UNUSUAL) if kind in texts]
         may_be_large_site = name in large and gravest in UNDECIDED
@@ -76,6 +78,10 @@ def judge_participants(
             strongest = accusations[name][0] if gravest == SUSPECT else next(filter(None, texts.values()), "")
             if gravest == LOW_SHARE and rounds[-1].sources.get(name) == Source.ZERO:
                 strongest = texts.get(UNUSUAL, strongest)
+            if gravest == SERVED_BADLY:
+                strongest = join_texts("; ", next(filter(None, map(texts.get, compared)), ""), strongest)
+            elif gravest in UNDECIDED:
+                strongest = join_texts("; ", strongest, texts.get(SERVED_BADLY))
             summary = join_sentences(usage.summarize(len(rounds), low_shares.get(name)), strongest, caveat)
             start = usage.describe_exclusion() if name in spans else ""
             use = join_texts(", ", usage.describe(low_shares.get(name)), start, spans.get(name))

@@ -24,6 +24,8 @@ class Basis(TypedDict, total=False):
     loss: float
     next_loss: float
     """These three are validation losses: at the start, before this round, and after it."""
+    is_loss_of_sites: bool
+    """Whether participants computed them on their own data, so that the page of one site must not show them."""
     final_metrics: dict[str, float]
     """In the last round of a Flower run, the server's own evaluation of the model that the run returns."""
     doubt: str

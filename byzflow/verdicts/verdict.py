@@ -15,6 +15,7 @@ from byzflow.verdicts.evaluations import describe_metric_gaps
 from byzflow.verdicts.evidence import is_credible, read_old_source
 from byzflow.verdicts.findings import UNDECIDED, join_texts, judge_participants
 from byzflow.verdicts.hosts import PEER
+from byzflow.verdicts.identities import join_reported_ids
 from byzflow.verdicts.pace import describe_stragglers
 from byzflow.verdicts.participants import (
     FILTER,
@@ -301,9 +302,10 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     The model is judged as it was after `kept_round`, which its file holds; by default after the last round.
     """
     loss_problems = {round.number: round.validation for round in rounds if round.validation}
-    wrong_loss = max((round.number for round in rounds if round.loss_doubt == protection.WRONG), default=0)
+    wrong_loss = _find_wrong_loss(rounds)
     whole_run = apply_latest_names([*earlier, *rounds])
-    rounds = _withdraw_accusations(whole_run[len(earlier) :], wrong_loss)
+    by_node = withdraw_accusations(whole_run[len(earlier) :])  # for the advice that has node ids
+    rounds = join_reported_ids(by_node)
     earlier = whole_run[: len(earlier)]
     failure = _describe_failure(rounds)
     evidence, entries = judge_participants(rounds, kept_round, bool(failure))
@@ -314,13 +316,13 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     training = judge_training([*earlier, *rounds], has_suspects or bool(attackers), kept_round)
     if failure:
         training["protection"] = failure
-    training |= costs.describe_costs(rounds)
+    training |= costs.describe_costs(by_node)
     if gaps := describe_metric_gaps(rounds):
         training["metric gaps"] = gaps
     if loss_problems:
         training["validation"] = _describe_loss_problems(loss_problems, wrong_loss, len(rounds))
-    training |= describe_stragglers(rounds)
-    training |= describe_recovery(rounds)
+    training |= describe_stragglers(by_node)
+    training |= describe_recovery(by_node)
     if attackers:
         training["simulated"] = _describe_attackers(attackers, named)
     identical = protection.describe_identical(rounds[-1].basis)
@@ -355,8 +357,14 @@ def _may_train_own_models(verdict: Verdict, last: Round) -> bool:
     return len(names) > 1
 
 
-def _withdraw_accusations(rounds: Sequence[Round], wrong_loss: int) -> list[Round]:
-    """Return the rounds without the findings of a loss that was doubted later, nor weights up to round `wrong_loss`."""
+def _find_wrong_loss(rounds: Sequence[Round]) -> int:
+    """Return the last round in which `server_loss` failed its test, or 0."""
+    return max((round.number for round in rounds if round.loss_doubt == protection.WRONG), default=0)
+
+
+def withdraw_accusations(rounds: Sequence[Round]) -> list[Round]:
+    """Return the rounds without the findings of a loss that was doubted later, nor the weights of a wrong one."""
+    wrong_loss = _find_wrong_loss(rounds)
     last_doubt = max((round.number for round in rounds if round.loss_doubt), default=0)
     sources: dict[str, str] = {}
 

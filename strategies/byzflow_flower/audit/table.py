@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import fmean, median_low
 from typing import Any
 
-from byzflow.verdicts.rounds import name_node
+from byzflow.verdicts.identities import join_reported_ids
+from byzflow.verdicts.rounds import apply_latest_names, name_node
 from byzflow.verdicts.verdict import SUSPECT, UNUSUAL, judge_rounds
 from byzflow_flower.audit.round_audit import OLD_EVIDENCE, RoundAudit, convert_audit
 
@@ -42,8 +43,37 @@ class NodeAudit:
     """Why it is ignored after the last round, if `excluded`."""
 
 
+def join_nodes(audits: Sequence[RoundAudit]) -> list[RoundAudit]:
+    """Return the rounds of training with the latest id of each site that the verdict counts once."""
+    rounds = [convert_audit(audit) for audit in audits]
+    sites = {}
+    for audit, round, joined in zip(audits, rounds, join_reported_ids(apply_latest_names(rounds)), strict=True):
+        labels = dict(zip(round.participants, joined.participants, strict=True))
+        for node in *audit.weights, *audit.distances, *(rejection.node_id for rejection in audit.rejected):
+            sites[node] = labels[name_node(node, audit.names.get(node))]
+    latest = {site: node for node, site in sites.items()}
+    changes = {node: latest[site] for node, site in sites.items() if latest[site] != node}
+    return [_replace_ids(audit, changes) for audit in audits] if changes else list(audits)
+
+
+def _replace_ids(audit: RoundAudit, changes: Mapping[int, int]) -> RoundAudit:
+    def rename(values: Mapping[int, Any]) -> dict[int, Any]:
+        return {changes.get(node, node): value for node, value in values.items()}
+
+    return replace(
+        audit,
+        weights=rename(audit.weights),
+        distances=rename(audit.distances),
+        exclusions=rename(audit.exclusions),
+        rejected=tuple(replace(entry, node_id=changes.get(entry.node_id, entry.node_id)) for entry in audit.rejected),
+        suspicion={node: score for node, score in audit.suspicion.items() if node not in changes},
+    )
+
+
 def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
     """Return all nodes of a run, the suspect and the unusual ones first, and then by their suspicion."""
+    verdict = judge_rounds([convert_audit(audit) for audit in rounds])
+    rounds = join_nodes(rounds)
     shares: dict[int, list[float]] = {}
     ratios: dict[int, list[float]] = {}
     rejections: dict[int, list[tuple[bool, str]]] = {}
@@ -59,7 +89,6 @@ def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
             rejections.setdefault(rejection.node_id, []).append((rejection.malformed, rejection.reason))
     last = rounds[-1]
     names = {node: name for audit in rounds for node, name in audit.names.items()}
-    verdict = judge_rounds([convert_audit(audit) for audit in rounds])
     kinds = {finding.participant: finding.kind for finding in reversed(verdict.findings)}
     exclusions = {node: "it is in exclude_nodes" for node in last.set_aside if node not in last.unmatched_exclusions}
     exclusions |= {**last.exclusions, **dict.fromkeys(last.excluded, MALFORMED)}

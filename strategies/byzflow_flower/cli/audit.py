@@ -72,7 +72,7 @@ def command(file: Path, number: int | None, plot: Path | None, as_json: bool) ->
             raise ByzflowError(f"--plot {plot}: missing suffix for the format, such as {plot}.png")
         from byzflow_flower.audit.plot import save_audit_plot
 
-        save_audit_plot(rounds, nodes, plot)
+        save_audit_plot(audit_table.join_nodes(rounds), nodes, plot)
     verdict = judge_rounds(convert_run(run))
     if as_json:
         summary = audit_table.summarize_run(rounds, nodes) | {"verdict": verdict.as_dict()}
