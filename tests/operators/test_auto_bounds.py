@@ -203,7 +203,7 @@ def test_a_step_is_stretched_only_if_it_is_clearly_short_and_the_loss_falls(shor
 
 HARMFUL = {"decision": Decision.HARMFUL, "harm_score": 1.0}
 STEADY = HARMFUL | {"harmful_rounds": 5, "recent_rise": step_up(0.02), "score": step_up(0.05)}
-LONG = STEADY | {"harmful_rounds": 6, "slowness_score": 1.0, "recent_rise": 0.0151, "recent_spread": 0.0025}
+LONG = STEADY | {"harmful_rounds": 6, "slowness_score": 1.0, "recent_rise": 0.0301, "recent_spread": 0.01}
 OPPOSED = {"decision": Decision.OPPOSED, "harm_score": 0.1, "rounds": 7, "is_strong": 1, "recent_spread": 0.25}
 
 
@@ -223,7 +223,9 @@ OPPOSED = {"decision": Decision.OPPOSED, "harm_score": 0.1, "rounds": 7, "is_str
         (LONG, True, True),
         (LONG | {"harmful_rounds": 5}, True, False),
         (LONG | {"harm_score": 0.75}, True, False),
-        (LONG | {"recent_rise": 0.0149}, True, False),
+        (LONG | {"recent_rise": 0.0299}, True, False),
+        (LONG | {"recent_rise": 0.02, "recent_spread": 0, "harm_score": 1.3}, True, False),
+        (LONG | {"recent_rise": 0.02, "recent_spread": 0, "harm_score": 1.31}, True, True),
         (LONG | {"score": 0.05}, True, False),
         (OPPOSED, False, False),
         (OPPOSED | {"harm_score": 0}, False, True),

@@ -130,7 +130,8 @@ class VettedMeanReference(ScreenedMeanReference):
         is_material = (self.harm_score > 1.3) & (self.recent_rise > min_rise) & (self.spread < 1.5)
         is_confirmed = (self.harmful_rounds >= 5) & (self.recent_rise > 0.02) & (self.score > 0.05)
         is_confirmed &= self.harm_score - self.slowness > 0.3
-        is_long = (self.harmful_rounds >= 6) & (self.harm_score > 0.75) & (self.recent_rise > 0.3 * self.spread**0.5)
+        is_long = (self.harmful_rounds >= 6) & (self.recent_rise > 0.3 * self.spread**0.5)
+        is_long &= self.harm_score > np.where(self.recent_rise > 0.02, 0.75, 1.3)
         is_confirmed |= is_long & (self.score > 0.05)
         opposes = self.opposes & ((self.recent_rise > 0.1 * self.spread**0.5) | (self.streak >= 8))
         is_opposed = self.is_strong & (opposes | self.is_misshapen | (self.harm_score == 0))
