@@ -67,11 +67,13 @@ class RoundFile:
         self.path, self._write_failed = Path(path), False
         self._metrics, self._done, self._extend = metrics, done, extend
         self._is_open = False
-        if not os.path.exists(path):
-            try:
+        try:
+            if not os.path.exists(path):
                 self.path.touch()
-            except OSError as error:
-                raise _make_write_error(self.path, error) from None
+            elif done and self.path.is_file():  # refuse it before a round is trained
+                _read_rounds(self.path, done)
+        except OSError as error:
+            raise _make_write_error(self.path, error) from None
 
     def _open(self, done: int = 0, history: Sequence[RoundReport] = (), max_unsaved: int = 0) -> None:
         """Begin after the rounds of a checkpoint, and add those of its `history` that a killed run has not written.
@@ -196,17 +198,22 @@ def open_round_files(sinks: Iterable[object], done: int, history: Sequence[Round
             sink._open(done, history, max_unsaved)
 
 
-def _cut_rounds(path: Path, done: int, reports: Sequence[RoundReport], max_unsaved: int) -> int:
-    """Keep only the complete lines of this run's rounds before `done`. Return the last one's round, or -1."""
-    if not path.is_file():
-        return -1
+def _read_rounds(path: Path, done: int) -> tuple[list[bytes], list[tuple[int, float]]]:
+    """Return the complete lines, and the round and seconds of those before `done`. Raises SpecError for other data."""
     parse = _parse_csv_line if path.suffix.lower() == ".csv" else _parse_json_line
     with path.open("rb") as file:
         lines = [line for line in file if line.endswith(b"\n")]
     try:
-        kept = list(takewhile(lambda entry: entry[0] < done, map(parse, lines))) if done else []
+        return lines, list(takewhile(lambda entry: entry[0] < done, map(parse, lines))) if done else []
     except (ValueError, LookupError, TypeError, msgspec.MsgspecError):
         raise SpecError(f"{path} holds something other than the rounds of a run: use another file") from None
+
+
+def _cut_rounds(path: Path, done: int, reports: Sequence[RoundReport], max_unsaved: int) -> int:
+    """Keep only the complete lines of this run's rounds before `done`. Return the last one's round, or -1."""
+    if not path.is_file():
+        return -1
+    lines, kept = _read_rounds(path, done)
     # The seconds identify a run. Those of a server's last round may differ, since its checkpoint comes first.
     seconds = {report.round: report.seconds for report in reports}
     matches = [seconds[round] == value for round, value in kept if round in seconds]
