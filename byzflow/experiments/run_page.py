@@ -14,30 +14,43 @@ from typing import Any
 from byzflow.common.json_text import json_text
 from byzflow.common.metric_names import RECALL, drop_recalls, is_unit_interval_metric
 from byzflow.errors import sanitize_line
-from byzflow.experiments.page import COLOURS, render_head
+from byzflow.experiments.page import render_head
 from byzflow.experiments.report import format_metric, has_unit, pick_colours
-from byzflow.experiments.verdict_page import MAX_ROWS, render_share_map, render_verdict
+from byzflow.experiments.verdict_page import (
+    MAIN_COLOUR,
+    MAX_ROWS,
+    draw_curve,
+    render_share_map,
+    render_validation_loss,
+    render_verdict,
+)
 from byzflow.verdicts.evaluations import EXAMPLES, Evaluation, collect_last_evaluations
 from byzflow.verdicts.files import RunFile
+from byzflow.verdicts.identities import join_reported_ids
 from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import Verdict
 
 SIDE, RADIUS, NODE_RADIUS = 460, 180, 13
-WIDTH, HEIGHT, MARGIN = 460, 170, 52
 MAX_RECALL_CURVES, MAX_CURVES = 4, 24
-MAIN_COLOUR = COLOURS[1]
+
+
+def read_run_file(path: str | Path) -> RunFile:
+    """Raises SpecError for a file without rounds."""
+    file = RunFile(path)
+    if file.read_all():
+        warnings.warn(f"the last line of {path} is cut, so it is skipped", stacklevel=3)
+    return file
 
 
 def render_run_page(path: str | Path) -> str:
-    """Return the page of a file that `RunFile` reads. Raises SpecError for a file without rounds."""
-    file = RunFile(path)
-    if file.read_all():
-        warnings.warn(f"the last line of {path} is cut, so it is skipped", stacklevel=2)
+    """Return the page of a file that `RunFile` reads."""
+    file = read_run_file(path)
+    by_site = join_reported_ids(file.rounds)
     verdict, rounds = file.judge(), file.reports
     assert verdict is not None
     page = f"{render_head('Training report')}<p>Source: {escape(Path(path).name)}</p>"
-    page += f"{render_verdict(verdict)}{render_share_map(file.rounds, verdict)}"
-    page += f"{_render_claims(file.rounds, verdict)}{_render_evaluations(file.evaluations)}"
+    page += f"{render_verdict(verdict)}{render_share_map(by_site, verdict)}{render_validation_loss(by_site)}"
+    page += f"{_render_claims(by_site, verdict)}{_render_evaluations(file.evaluations)}"
     if rounds:
         malicious = {str(node) for record in rounds for node in record.get("byzantine", ())}
         page += (
@@ -244,20 +257,3 @@ def render_weight_graph(rounds: Sequence[Mapping[str, Mapping[str, float]]], mal
             f'<text x="{x:.1f}" y="{y + 4:.1f}" text-anchor="middle" style="fill:#000">{escape(node)}</text>'
         )
     return f'<svg width="{SIDE}" height="{SIDE}" viewBox="0 0 {SIDE} {SIDE}" role="img">{svg}</svg>'
-
-
-def draw_curve(values: Mapping[int, float], top: float | None = None) -> str:
-    """Return values by round as SVG, from 0 to `top`, by default the largest. Negative ones are drawn at 0."""
-    top, last = top or max([0.0, *values.values()]) or 1.0, max([1, *values])
-    points = " ".join(
-        f"{MARGIN + (WIDTH - MARGIN - 8) * round / last:.1f},{HEIGHT - 20 - (HEIGHT - 32) * max(0.0, value) / top:.1f}"
-        for round, value in values.items()
-    )
-    return (
-        f'<svg width="{WIDTH}" height="{HEIGHT}" viewBox="0 0 {WIDTH} {HEIGHT}" role="img">'
-        f'<path d="M{MARGIN} 12V{HEIGHT - 20}H{WIDTH - 8}" fill="none" stroke="#999"/>'
-        f'<text x="{MARGIN - 5}" y="16" text-anchor="end">{top:.3g}</text>'
-        f'<text x="{MARGIN - 5}" y="{HEIGHT - 17}" text-anchor="end">0</text>'
-        f'<text x="{WIDTH - 8}" y="{HEIGHT - 5}" text-anchor="end">round {last}</text>'
-        f'<polyline points="{points}" fill="none" stroke="{MAIN_COLOUR}" stroke-width="1.8"/></svg>'
-    )

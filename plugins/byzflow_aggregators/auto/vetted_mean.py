@@ -59,6 +59,10 @@ CONFIRMING_FACTOR = 0.1
 # With a larger spread, as with client momentum, healthy updates overshoot far.
 MAX_TELLING_SPREAD = 1.5
 STEADY_ROUNDS = 5
+# After these rounds, with this score and multiple of chance, a harm counts even if slowness could explain it.
+LONG_HARM_ROUNDS = 6
+LONG_HARM_SCORE = 0.75
+LONG_HARM_FACTOR = 0.3
 MISMATCH = (
     "most clients have raised the validation loss since the start, so it may not match their objective, and may favour "
     "a faulty client: use their own training loss, with the same class weights, on samples like their pooled data."
@@ -332,7 +336,11 @@ class VettedMean(ScreenedMean):
             return make_exclusion(Source.VALIDATION, True, agreement=direction.agreement, **harm)
         is_steady = state.harmful_rounds >= STEADY_ROUNDS and state.recent_rise > MATERIAL_RISE
         is_decisive = state.harm_score - state.slowness_score > harm_scores.DECISIVE_SCORE  # slowness is no fault
-        is_confirmed = is_steady and is_decisive and entry[exclusion.SCORE] > exclusion.RETURN_SCORE
+        min_score = LONG_HARM_SCORE if state.recent_rise > MATERIAL_RISE else STRONG_SCORE
+        is_long = state.harmful_rounds >= LONG_HARM_ROUNDS and state.harm_score > min_score
+        is_long_harm = is_long and state.recent_rise > LONG_HARM_FACTOR * spread**0.5
+        disagrees = entry[exclusion.SCORE] > exclusion.RETURN_SCORE  # a healthy site may be dropped as often
+        is_confirmed = disagrees and (is_long_harm or (is_steady and is_decisive))
         return make_exclusion(Source.VALIDATION, is_confirmed, agreement=float(entry[exclusion.AGREEMENT]), **harm)
 
     def _report_server_loss(self, state: VettedState[Any]) -> LossReport:

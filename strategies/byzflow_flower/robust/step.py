@@ -144,6 +144,7 @@ class RoundAggregator(ServerSession):
         validation = findings.validation
         if self.validators is not None:
             validation = validation or self.validators.problem
+            findings.basis["is_loss_of_sites"] = True
         audit = RoundAudit(
             number,
             str(self.operator),
