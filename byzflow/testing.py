@@ -14,7 +14,7 @@ from __future__ import annotations
 import inspect
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 
 from byzflow.actors.conformance import check_backend as check_backend
+from byzflow.aggregation.attack_extras import list_stages
 from byzflow.aggregation.exclusion import list_exclusions
 from byzflow.aggregation.layers import needs_layers
 from byzflow.aggregation.operator_trial import compute_sample_loss
@@ -86,6 +87,10 @@ def make_sample_extras(operator: Operator, rows: Tensor) -> dict[str, Any]:
         extras["server_loss"] = compute_sample_loss
     if "against" in operator.accepts:
         extras["against"] = "mean"
+    if isinstance(operator, Attack):
+        offers = {"round": 0, "against_state": {}, "own": rows[:1].expand(operator.f, *rows.shape[1:]) * 2}
+        required = _list_required_extras(list_stages(operator))
+        extras |= {name: value for name, value in offers.items() if name in required}
     if _uses_only_own_rows(operator):
         extras["own"] = rows[:1].expand(operator.out_rows(1), *rows.shape[1:]) * 2
         if isinstance(operator, LocalAttack) and operator.wanted_class is not None:
@@ -95,12 +100,14 @@ def make_sample_extras(operator: Operator, rows: Tensor) -> dict[str, Any]:
 
 def make_per_row_extras(operator: Operator, rows: Any) -> dict[str, Any]:
     """Return values for the per-row extras that have no default: equal entries, and empty lists."""
-    required = [
-        get_keyword_names(type(stage), method, required_only=True) for stage in operator.parts for method in METHODS
-    ]
     kinds = get_per_row_extras(operator)
-    names = sorted(operator.accepts & {"losses", "fiedler"}.union(*required) & kinds.keys())
+    names = sorted(operator.accepts & ({"losses", "fiedler"} | _list_required_extras(operator.parts)) & kinds.keys())
     return {name: [] if isinstance(kinds[name], RowNumbers) else make_equal_losses(rows) for name in names}
+
+
+def _list_required_extras(stages: Iterable[Operator]) -> set[str]:
+    names = (get_keyword_names(type(stage), method, required_only=True) for stage in stages for method in METHODS)
+    return set().union(*names)
 
 
 def make_equal_losses(rows: Any) -> list[float]:

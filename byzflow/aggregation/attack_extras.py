@@ -39,6 +39,8 @@ class AttackInputs:
     """The attackers' own honest vectors."""
     round: int = 0
     """The `round` of an attack whose state has none."""
+    clock: int | None = None
+    """The round of the run, from 0, also if the attacker has missed some. See `follows_clock`."""
     more: Mapping[str, Any] = field(default_factory=dict)
     """Further arguments by name, such as `weights` in gossip or the `descent` of a `LocalAttack`."""
 
@@ -62,7 +64,20 @@ def build_attack_extras(attack: Attack, inputs: AttackInputs, state: Mapping[str
         if name in attack.vector_names:  # a plugin may have a number of this name
             offers[name] = vector
     extras = {name: value for name, value in offers.items() if name in attack.accepts and value is not None}
-    return extras | dict(state)
+    extras |= state
+    if inputs.clock is not None and follows_clock(attack):
+        extras["round"] = inputs.clock
+    return extras
+
+
+def follows_clock(attack: Operator) -> bool:
+    """Return whether an attack's `round` is that of the run, by which colluders strike together.
+
+    The exceptions declare `_round_is_counter`: it is their seed or their number of samples. No subclass inherits this.
+    """
+    if "round" not in attack.accepts:
+        return False
+    return not vars(type(attack)).get("_round_is_counter") or any(map(follows_clock, list_inner_operators(attack)))
 
 
 @contextmanager

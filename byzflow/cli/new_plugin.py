@@ -14,7 +14,7 @@ from byzflow.errors import ByzflowError, UnknownOperator
 @click.command(name="plugin", short_help="A package with a custom aggregator.")
 @click.argument("name")
 def command(name: str) -> None:
-    """Create a plugin package in the folder NAME, with an aggregator, tests and a comparison sweep."""
+    """Create a plugin package in the folder NAME, with two aggregators, an attack, tests and a comparison sweep."""
     module = derive_module_name(name, "a plugin")
     written = write_plugin(name, Path())
     click.echo(

@@ -15,6 +15,7 @@ from byzflow.aggregation.attack_extras import (
     build_attack_extras,
     call_local_attack,
     drop_unstorable_memory,
+    follows_clock,
     has_memory,
     list_inner_operators,
     needs_aggregator_state,
@@ -73,6 +74,9 @@ class AttackSetting:
 class AttackRunner:
     """Calls the attack of one node, and keeps its memory of each target."""
 
+    clock: int | None = None
+    """The round of the federation, from 0. Without one, the calls are counted."""
+
     def __init__(self) -> None:
         self.target = Target()
         self._memories: dict[str, dict[str, Any]] = {}  # by the name of the target
@@ -91,6 +95,8 @@ class AttackRunner:
             needs.append("fiedler")
         if _needs_target(attack, setting):
             needs.append("target")
+        if follows_clock(attack):
+            needs.append("clock")
         return needs
 
     def record_step(self, step: Tensor) -> None:
@@ -101,7 +107,7 @@ class AttackRunner:
     def compute_vectors(
         self, attack: Attack, honest: Sequence[Tensor], setting: AttackSetting, round: int, about: About
     ) -> Sequence[Tensor]:
-        """Return the attack's flat vectors for the target. `round` is the seed of an attack that draws numbers."""
+        """Return the attack's flat vectors for the target. `round` counts the calls."""
         inputs = self._collect_inputs(attack, honest, setting, about)
         layers = None
         if inputs.against is not None and needs_layers(parse(setting.aggregator)):
@@ -140,7 +146,7 @@ class AttackRunner:
             center = self._last_step
         if setting.is_gossip and setting.learner is not None and attack.vector_names & {"center", "received"}:
             center = setting.learner.get_parameters()
-        inputs = AttackInputs(center=center, more=about)
+        inputs = AttackInputs(center=center, clock=self.clock, more=about)
         if setting.is_gossip:  # a boost scales the change, not the whole model
             inputs = replace(inputs, received=center)
         if attack.knowledge != "omniscient":
@@ -180,7 +186,7 @@ class AttackRunner:
 
 
 def follows_rounds(attack: Attack) -> bool:
-    """Return whether an attack needs its own earlier rounds. For other attacks, `round` is only a seed."""
+    """Return whether an attack needs its own earlier rounds."""
     return has_memory(attack) or bool(list_inner_operators(attack))
 
 
@@ -203,6 +209,7 @@ def run_local_attack(
     train: Callable[[], Tensor],
     step_method: str,
     memory: dict[str, Any] | None = None,
+    clock: int | None = None,
 ) -> Tensor:
     """Return the vector (d,) that one attacker sends in place of the result of `train`, its honest `step_method`.
 
@@ -220,6 +227,6 @@ def run_local_attack(
         arrays = learner.module.state_dict(keep_vars=True)
         more["descent"] = [probe.get_directions({name: arrays[name] for name in layers})]
     rows = [split_layers(own, layers)]
-    inputs = AttackInputs(own=rows, received=split_layers(model, layers), more=more)
+    inputs = AttackInputs(own=rows, received=split_layers(model, layers), clock=clock, more=more)
     sent: Tensor = join_layers(call_local_attack(attack, inputs, {} if memory is None else memory))
     return model + sent if sends_models else sent

@@ -7,6 +7,7 @@ import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -16,8 +17,17 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from byzflow.aggregation.state import as_checkpoint_error, read_state_file
 from byzflow.common import formats
-from byzflow.errors import DataError, ModelError, format_error
+from byzflow.errors import CheckpointError, DataError, ModelError, NewerFormat, format_error
+from byzflow.learning.checkpoint_model import (
+    copy_learner_arrays,
+    is_checkpoint,
+    load_named_arrays,
+    read_named_arrays,
+    select_learner_states,
+    split_learner_states,
+)
 from byzflow.learning.data_files import as_table, prefix_errors_with_path, read_raw
 from byzflow.learning.description.encoding import as_numbers, encode_inputs, match_columns, suggest_columns
 from byzflow.learning.description.far_numbers import find_far_rows
@@ -58,14 +68,22 @@ class TrainedModel:
     Attributes
     ----------
     module : the `nn.Module`, in evaluation mode. It takes the result of `encode`.
-    description : the meaning of its inputs and outputs.
     """
 
     _decimal = ""
 
-    def __init__(self, module: nn.Module, description: Description) -> None:
+    def __init__(self, module: nn.Module, description: Description | None) -> None:
         self.module = module.eval()
-        self.description = description
+        if description is not None:
+            self.description = description
+
+    @cached_property
+    def description(self) -> Description:
+        """The meaning of the inputs and outputs. Raises ModelError if the file has none."""
+        raise ModelError(
+            "the model has no description of its data: train it with `byzflow run`, without an old checkpoint and "
+            "without data.reader, or call load_model(file, Net()).module on inputs that you prepare"
+        )
 
     @property
     def classes(self) -> tuple[str, ...]:
@@ -164,36 +182,62 @@ class TrainedModel:
         return Samples(array=_as_array(data))
 
 
+class _NamedArrays(nn.Module):
+    """The arrays of a model whose code is unknown, as its state dict."""
+
+    def __init__(self, arrays: Mapping[str, Tensor]) -> None:
+        super().__init__()
+        self._names = list(arrays)
+        for place, array in enumerate(arrays.values()):  # a buffer's name may have no dot
+            self.register_buffer(str(place), array)
+
+    def state_dict(self, *, prefix: str = "") -> dict[str, Tensor]:  # type: ignore[override]
+        return {prefix + name: self.get_buffer(str(place)) for place, name in enumerate(self._names)}
+
+    def forward(self, *inputs: Any, **options: Any) -> Any:
+        raise ModelError("the file holds arrays without layers: pass a new instance, as in load_model(file, Net())")
+
+
 def load_model(
     path: str | PathLike[str], module: nn.Module | None = None, *, device: str | torch.device | None = None
 ) -> TrainedModel:
-    """Return the model in a file that `byzflow run` or `byzflow node` wrote. No code in the file is run.
+    """Return the model in a model file, or in a checkpoint or kept round of Flower or a federation. No code is run.
 
         model = load_model("model.safetensors")
         model.predict("new.csv")
+        module = load_model("run/flower.safetensors", Net()).module
 
-    The file holds the layers of byzflow's models, and of an `nn.Sequential` of torch's usual layers. For another model,
-    pass a new instance as `module`, and it gets the weights. `device` is where the model computes, as in a `Learner`.
-    By default that is the CPU, or the device of `module`.
+    A run from a config stores the layers of byzflow's models, and of an `nn.Sequential` of torch's usual layers. For
+    another model, pass a new instance as `module`, and it gets the weights. It keeps the frozen arrays that the file
+    lacks. Without it, a Flower run gives only `module.state_dict()`. `predict` needs a run from a config.
+    `device` is where the model computes, as in a `Learner`. By default that is the CPU, or the device of `module`.
 
-    Raises ModelError if the file is not such a model, or needs a module, and SpecError if the device is not there.
+    Raises ModelError if the file holds no model, or needs a module, and SpecError if the device is not there.
     Raises NewerFormat if only a later byzflow reads the file.
     """
-    arrays, metadata = read_model_file(Path(path))
-    if DESCRIPTION not in metadata:
-        raise ModelError(
-            f"{path} has no description of its data: train it anew with `byzflow run`, without an old checkpoint and "
-            "without data.reader, or load the weights with module.load_state_dict(safetensors.torch.load_file(file))"
-        )
-    formats.check_line_version(f"the description in {path}", metadata[DESCRIPTION], formats.DESCRIPTION)
-    with prefix_errors_with_path(Path(path)):
-        description = Description.from_json(metadata[DESCRIPTION])
-        description.check()
+    arrays, states, metadata = _read_model_or_checkpoint(Path(path))
+    description = None
+    if DESCRIPTION in metadata:
+        formats.check_line_version(f"the description in {path}", metadata[DESCRIPTION], formats.DESCRIPTION)
+        with prefix_errors_with_path(Path(path)):
+            description = Description.from_json(metadata[DESCRIPTION])
+            description.check()
     if module is None and LAYERS not in metadata:
-        raise ModelError(f"{path} holds a model with code of its own: pass module=, or --model module:function")
+        if description is not None or states:
+            raise ModelError(f"{path} holds a model with code of its own: pass module=, or --model module:function")
+        return TrainedModel(move_module(_NamedArrays(arrays), device), None)
     try:
         loaded = build_layers(metadata[LAYERS]) if module is None else module
-        loaded.load_state_dict(arrays, assign=module is None)
+        if states:
+            arrays = split_learner_states(states, loaded)
+        if module is None:
+            loaded.load_state_dict(arrays, assign=True)
+        elif states:
+            copy_learner_arrays(arrays, module)
+        elif description is not None:
+            module.load_state_dict(arrays)
+        else:
+            load_named_arrays(arrays, module)
     except (ModelError, RuntimeError) as error:
         raise ModelError(f"{path} does not fit the model: {' '.join(str(error).split()):.300}") from None
     model = TrainedModel(move_module(loaded, device), description)
@@ -201,6 +245,26 @@ def load_model(
     if model._decimal not in ("", ".", ","):
         raise ModelError(f'{path}: {DECIMAL} must be "." or ",", got {model._decimal!r:.40}: copy the file again')
     return model
+
+
+def _read_model_or_checkpoint(path: Path) -> tuple[dict[str, Tensor], list[Mapping[str, Any]], dict[str, str]]:
+    """Return the arrays by name, or else the learners' states with their flat models; and the metadata."""
+    arrays, metadata = read_model_file(path)
+    if not is_checkpoint(arrays, metadata):
+        return arrays, [], metadata
+    del arrays
+    try:
+        saved = read_state_file(path)
+        with as_checkpoint_error(path):
+            arrays, states = read_named_arrays(saved), select_learner_states(saved)
+            metadata = {name: str(text) for name, text in saved.get("metadata", {}).items()}
+    except NewerFormat:
+        raise
+    except CheckpointError as error:
+        raise ModelError(str(error)) from None
+    if not arrays and not states:
+        raise ModelError(f"{path} holds no model: pass a checkpoint of Robust(checkpoint=...), or of LearnerNodes")
+    return arrays, states, metadata
 
 
 def detect_decimal(description: Description | None, path: Path, options: ReadOptions) -> str:

@@ -111,7 +111,7 @@ class AttackedPeer(GossipPeer):
 
     def _collect_inputs(self, trained: Tensor, start: Tensor, honest: Sequence[NodeId]) -> AttackInputs:
         own = len(self._attackers) * [self._split_parameters(trained - start)]
-        inputs = AttackInputs(self._mixer.operator, own=own)
+        inputs = AttackInputs(self._mixer.operator, own=own, clock=self._finished_mixes)
         if self._last_start is not None:
             inputs = replace(inputs, center=self._split_parameters(start - self._last_start))
         if isinstance(self._mixer, ServerMixer):

@@ -68,6 +68,7 @@ class FangTrimmedMean(Attack, RowsOperator):
     """
 
     name: ClassVar[str] = "fang_trimmed_mean"
+    _round_is_counter: ClassVar[bool] = True
     aliases: ClassVar[tuple[str, ...]] = ("fang_median",)
     paper: ClassVar[str] = "https://arxiv.org/abs/1911.11815"
     b: float = param("factor between the honest extreme and the farthest value that is sent", 2.0, gt=1)

@@ -23,6 +23,7 @@ class Gaussian(Attack, RowsOperator):
     """
 
     name: ClassVar[str] = "gaussian"
+    _round_is_counter: ClassVar[bool] = True
     aliases: ClassVar[tuple[str, ...]] = ("noise",)
     mean: float = param("mean of each coordinate", 0.0)
     sigma: float = param("standard deviation of each coordinate", 1.0, ge=0)

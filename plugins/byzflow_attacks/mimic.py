@@ -50,6 +50,7 @@ class MimicAdaptive(Attack, RowsOperator):
     """
 
     name: ClassVar[str] = "mimic_adaptive"
+    _round_is_counter: ClassVar[bool] = True
     aliases: ClassVar[tuple[str, ...]] = ("mimic_heuristic",)
     paper: ClassVar[str] = "https://arxiv.org/abs/2006.09365"
     vectors: ClassVar[tuple[str, ...]] = ("direction", "average")

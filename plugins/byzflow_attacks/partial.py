@@ -26,6 +26,7 @@ class PartialDrop(Attack, RowsOperator):
     """
 
     name: ClassVar[str] = "partial_drop"
+    _round_is_counter: ClassVar[bool] = True
     p: float = param("fraction of coordinates that are dropped", 0.3, gt=0, le=1)
     seed: int = param("seed for choosing the coordinates", 0, ge=0)
 
@@ -55,6 +56,7 @@ class BitFlip(Attack, RowsOperator):
     """
 
     name: ClassVar[str] = "bit_flip"
+    _round_is_counter: ClassVar[bool] = True
     p: float = param("fraction of coordinates with a flipped bit", 0.01, ge=0, le=1)
     seed: int = param("seed for choosing the bits", 0, ge=0)
 

@@ -35,6 +35,7 @@ class PoisonedFL(Attack, RowsOperator):
     """
 
     name: ClassVar[str] = "poisoned_fl"
+    _round_is_counter: ClassVar[bool] = True
     paper: ClassVar[str] = "https://arxiv.org/abs/2404.15611"
     vectors: ClassVar[tuple[str, ...]] = ("center", "received", "last_model", "last_push", "movement")
     scale: float = param("initial norm of the push, relative to the last global step", 8.0, gt=0)

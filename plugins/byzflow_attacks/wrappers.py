@@ -87,6 +87,7 @@ class Mixture(Wrapper):
     """
 
     name: ClassVar[str] = "mixture"
+    _round_is_counter: ClassVar[bool] = True
     first: Attack = param("attack of the first attackers")
     second: Attack = param("attack of the other attackers")
     share: float = param("fraction of attackers that send the first, rounded to the nearest number", 0.5, ge=0, le=1)
@@ -129,6 +130,7 @@ class Sampled(Wrapper):
     """
 
     name: ClassVar[str] = "sampled"
+    _round_is_counter: ClassVar[bool] = True
     permutation_equivariant: ClassVar[bool] = False
     attack: Attack = param("attack of the active attackers")
     low: int = param("minimum number of active attackers in a round", 0, ge=0)

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from byzflow_lightning.attacks.gossip import AttackedGossip as AttackedGossip
     from byzflow_lightning.ddp.callback import RobustDDP as RobustDDP
     from byzflow_lightning.ddp.strategy import RobustDDPStrategy as RobustDDPStrategy
+    from byzflow_lightning.flower.arrays import collect_trained_arrays as collect_trained_arrays
     from byzflow_lightning.flower.client import client_app as client_app
     from byzflow_lightning.gossip.callback import RobustGossip as RobustGossip
     from byzflow_lightning.gossip.simulation.training import GossipTraining as GossipTraining
@@ -24,6 +25,7 @@ __all__, _exported, __dir__ = export_lazily(
     {
         "attacks.ddp": "AttackedDDP",
         "attacks.gossip": "AttackedGossip",
+        "flower.arrays": "collect_trained_arrays",
         "flower.client": "client_app",
         "gossip.simulation.training": "GossipTraining",
         "gossip.callback": "RobustGossip",

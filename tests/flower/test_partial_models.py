@@ -48,13 +48,13 @@ def test_a_part_is_sent_back_and_the_rest_of_the_model_stays(strategy) -> None:
     assert all(not audit.rejected and not audit.kept_model for audit in robust.audit)
 
 
-def test_a_client_that_sends_back_the_frozen_part_too_is_rejected() -> None:
+def test_a_client_that_changes_the_frozen_part_too_is_rejected() -> None:
     robust = Robust(FedAvg(), "median", f=2, trained=("layer.*",))
     result = run_strategy(
         robust, make_grid(hostile=ADAPTER_CLIENTS | {3: make_client()}), 2, make_initial_model(**BASE)
     )
     assert [rejection.node_id for rejection in robust.audit[1].rejected] == [103]
-    assert "not in trained=: 'base.count', 'base.weight'" in robust.audit[1].rejected[0].reason
+    assert "not in trained=: 'base.weight'" in robust.audit[1].rejected[0].reason
     np.testing.assert_array_equal(to_numpy(result.arrays)["base.weight"], BASE["base.weight"])
 
 

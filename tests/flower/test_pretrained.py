@@ -168,7 +168,10 @@ def test_clients_that_change_nothing_are_reported(caplog: pytest.LogCaptureFixtu
 
 def test_arrays_that_are_not_trained_are_named() -> None:
     with pytest.raises(FederationError, match="not in trained=: 'bias', 'frozen', 'head'"):
-        train_model(make_robust_fedavg("median", trained=("embedding",)), lambda sent, place: dict(START))
+        train_model(
+            make_robust_fedavg("median", trained=("embedding",)),
+            lambda sent, place: {name: array + 1 for name, array in START.items()},
+        )
 
 
 def test_an_aggregator_that_needs_an_update_of_the_server() -> None:

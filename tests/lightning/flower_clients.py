@@ -20,11 +20,12 @@ with warnings.catch_warnings():
     from flwr.serverapp.strategy import FedAvg
 
     from byzflow_flower import LocalGrid, Robust, reveal_partition
-    from byzflow_lightning import client_app
+    from byzflow_lightning import client_app, collect_trained_arrays
 
 # Tests import these from here, so that one place filters the warnings.
 __all__ = [
     "ArrayRecord",
+    "ClientApp",
     "ConfigRecord",
     "Context",
     "FedAvg",
@@ -33,6 +34,7 @@ __all__ = [
     "RecordDict",
     "Robust",
     "client_app",
+    "collect_trained_arrays",
     "reveal_partition",
 ]
 

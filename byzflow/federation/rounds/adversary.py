@@ -224,6 +224,8 @@ class Attacker:
             node, index, f = participant.node, audience.attackers.index(participant.id), len(audience.attackers)
             method = "half_lie" if participant.train == "half_step" else "lie"
             try:
+                if "clock" in self._needs and callable(getattr(node, "set_attack_round", None)):
+                    await self.call_node("set_attack_round", t)
                 target = Target()
                 if self._takes_target:
                     target = await self._describe_target(audience, list(vectors), type)
@@ -297,7 +299,7 @@ class Attacker:
         self._view = self.context.adversary_view if is_omniscient else None
         self._extra_needs = ()
         if self._view is not None and "round" not in self._needs:
-            self._extra_needs = [need for need in self._needs[1:] if need != "target"]
+            self._extra_needs = [need for need in self._needs[1:] if need not in ("target", "clock")]
         has_target = self._view is not None and self._takes_target
         attackers, away = set(participant.accomplices), run.find_away_nodes(t)
         groups: dict[Any, tuple[list[NodeId], Audience]] = {}

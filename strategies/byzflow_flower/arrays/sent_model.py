@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Any, Self
 
@@ -46,8 +46,8 @@ class SentModel:
     arrays: Arrays
     weights: tuple[str, ...]
     buffers: tuple[str, ...]
-    untrained: frozenset[str] = frozenset()
-    """Arrays that were sent besides, and that clients may not send back."""
+    untrained: Mapping[str, Array] = field(default_factory=dict)
+    """Arrays that were sent besides. A reply's copies are ignored, but it may not change the weights among them."""
 
     @classmethod
     def from_record(
@@ -55,7 +55,7 @@ class SentModel:
         record: ArrayRecord,
         buffer_names: Sequence[str] | None = (),
         constants: Collection[str] | None = (),
-        untrained: Collection[str] = (),
+        untrained: Mapping[str, Array] | None = None,
     ) -> Self:
         """Return the model in the server's own record.
 
@@ -85,7 +85,7 @@ class SentModel:
         if not weights:
             names = ", ".join(arrays) or "no arrays"
             raise ModelError(f"none of the arrays sent ({names}) is a floating weight. {INITIAL_MODEL_ADVICE}")
-        return cls(record, arrays, weights, tuple(name for name in arrays if name not in weights), frozenset(untrained))
+        return cls(record, arrays, weights, tuple(name for name in arrays if name not in weights), untrained or {})
 
     @property
     def constants(self) -> frozenset[str]:
@@ -110,8 +110,10 @@ class SentModel:
         With `allow_partial`, arrays may be missing, but not all weights. Raises BadArray with the name of the array.
         """
         missing, extra = self.arrays.keys() - record.keys(), record.keys() - self.record.keys()
-        if untrained := extra & self.untrained:
-            raise BadArray(f"arrays that are not in trained=:{_format_names('', untrained)}")
+        returned_untrained = extra.intersection(self.untrained)
+        if changed := {name for name in returned_untrained if self._changes_untrained_weight(name, record[name])}:
+            raise BadArray(f"it changes arrays that are not in trained=:{_format_names('', changed)}")
+        extra -= returned_untrained
         if extra or (missing if not allow_partial else missing.issuperset(self.weights)):
             raise BadArray(f"other keys than sent:{_format_names(' missing', missing)}{_format_names(' extra', extra)}")
         arrays = {}
@@ -130,6 +132,12 @@ class SentModel:
             name = returned[0]
             raise BadArray(f"array {name!r} is {read_dtype(record[name])}, {self.arrays[name].dtype} was sent")
         return arrays
+
+    def _changes_untrained_weight(self, name: str, returned: Array) -> bool:
+        """BatchNorm changes its statistics in a frozen layer too."""
+        sent = self.untrained[name]
+        is_buffer = np.dtype(sent.dtype).kind != "f" or any(fnmatchcase(name, pattern) for pattern in STATISTICS)
+        return not is_buffer and returned.data != sent.data
 
     def describe_non_finite_update(self, arrays: Arrays) -> str:
         """Return which array of a reply, or of its update, holds NaN or Inf, and how many; "" if none does."""

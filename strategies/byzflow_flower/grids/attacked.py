@@ -34,7 +34,7 @@ from byzflow_flower.grids.local import LocalGrid, list_pulled_ids
 from byzflow_flower.grids.pushed_round import PushedRound
 from byzflow_flower.mods.local_attack import LocalAttacker, exempt_integer_arrays
 from byzflow_flower.mods.poisoning import ask_for_backdoor
-from byzflow_flower.mods.who import PARTITION_RECORD, is_training
+from byzflow_flower.mods.who import PARTITION_RECORD, is_training, read_round
 from byzflow_flower.robust.replies import get_only_record
 from byzflow_flower.robust.start_call import START_TIMEOUT
 from byzflow_flower.robust.waiting import choose_patience
@@ -252,12 +252,17 @@ class AttackedGrid(Grid):
         has_fixed_nodes = choose_patience(self.grid) == 0
         if has_fixed_nodes and set(self._nodes).isdisjoint(self.grid.get_node_ids()):
             raise SpecError(f"the grid has none of nodes={sorted(self._nodes)}, so nobody attacks: correct the ids")
-        round = self._state.get("round", self._extras.get("round", 0))
-        has_left = isinstance(self.attack, PoisoningAttack) and not self.attack.is_active(round)
+        has_left = isinstance(self.attack, PoisoningAttack) and not self.attack.is_active(self._read_round(messages[0]))
         if self.attack.poisons and not has_left and not isinstance(self.attack, LocalAttack):
             for message in messages:
                 if message.metadata.dst_node_id in self._nodes:
                     ask_for_backdoor(message)
+
+    def _read_round(self, request: Message, state: Mapping[str, Any] | None = None) -> int:
+        """Return the round from the option `round` on. Rounds without a sampled attacker count too."""
+        first: int = self._extras.get("round", 0)
+        least = (self._state if state is None else state).get("round", first)
+        return first + read_round(request, least - first)
 
     def _open_round(self, nodes: set[int]) -> PushedRound:
         """Return the round of new messages to these nodes. A loop may push a round's messages one by one."""
@@ -324,7 +329,9 @@ class AttackedGrid(Grid):
         node = reply.metadata.src_node_id
         request = next(message for message in messages if message.metadata.dst_node_id == node)
         memory = dict(self._state.get(str(node), {}))
-        if attacker.rewrite_reply(get_only_record(request, ArrayRecord)[1], reply, memory):
+        if attacker.rewrite_reply(
+            get_only_record(request, ArrayRecord)[1], reply, memory, self._read_round(request, memory)
+        ):
             self._num_replaced += 1
         if memory:
             self._state = {**self._state, str(node): memory}
@@ -350,7 +357,7 @@ class AttackedGrid(Grid):
         # An honest update replaces a client's update that cannot be used.
         own = [honest_updates[0] if a is None else sent.compute_update(a) for a in clean.values()]
         senders: list[int | None] = [reply.metadata.src_node_id for reply, _ in honest]
-        inputs = AttackInputs(center=center, own=own)
+        inputs = AttackInputs(center=center, own=own, clock=self._read_round(messages[0]))
         if self.attack.accepts & {"against", "against_state"}:
             votes, inputs = _add_defence(inputs, self.against, senders, list(clean))
             honest_updates += votes * [sent.compute_update(sent.arrays)]

@@ -36,7 +36,9 @@ class LocalAttacker:
     def watch_training(self) -> AbstractContextManager[Any]:
         return self._probe or nullcontext()
 
-    def rewrite_reply(self, received: ArrayRecord, reply: Message, memory: dict[str, Any] | None = None) -> bool:
+    def rewrite_reply(
+        self, received: ArrayRecord, reply: Message, memory: dict[str, Any] | None = None, round: int | None = None
+    ) -> bool:
         """Replace the weights of a reply. BatchNorm's statistics stay, and so does a reply with an error or NaN.
 
         Return whether they were replaced. An attack that remembers earlier rounds updates the client's `memory`.
@@ -58,7 +60,8 @@ class LocalAttacker:
         more = {}
         if self._probe is not None:
             more["descent"] = [_match_descents(self._probe, sent, trained, own)]
-        inputs = AttackInputs(own=[own], received={weight: sent.arrays[weight] for weight in sent.weights}, more=more)
+        model = {weight: sent.arrays[weight] for weight in sent.weights}
+        inputs = AttackInputs(own=[own], received=model, clock=round, more=more)
         update = call_local_attack(self._attack, inputs, {} if memory is None else memory)
         reply.content[name] = sent.apply_update(update, {buffer: trained[buffer] for buffer in sent.buffers})
         return True

@@ -22,17 +22,20 @@ from byzflow.poisoning import LocalAttack, PoisoningAttack
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.mods.local_attack import LocalAttacker, exempt_integer_arrays
-from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training, is_training_result, partition
+from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training, is_training_result, partition, read_round
 from byzflow_flower.robust.replies import get_only_record
 
 LAST_MODEL = "byzflow-free-rider"  # the record in the client's state with the last model received
 ATTACK_TREE, ATTACK_TENSORS = "byzflow-attack-tree", "byzflow-attack-tensors"  # the records with an attack's state
+NEXT_ROUND = "byzflow-attack-round"
+SEEDS_PER_ROUND = 1_000_003  # more than there are partitions
 
 
 def send(attack: str) -> Mod:
     """Return a mod that trains honestly, and then applies `attack` to the client's own update.
 
-    The attack has h = f = 1. Random attacks draw new numbers for each round and partition, but the same in each run.
+    The attack has h = f = 1. Its `round` is the server's, from 0; if the server sends none, each client counts its own.
+    The built-in random attacks draw new numbers for each round and partition, but the same in each run.
     The client's context keeps the attack's state. Its `center` is the model's change since the client's last round.
     The scale of `model_replacement` is the number of clients, `num-partitions`, unless it is given. `one_answer` reads
     its gradient from the first cross-entropy that the app computes with torch; without one, the client fails. Raises
@@ -58,9 +61,9 @@ def _make_attack_mod(attack: str) -> Mod:
     def attack_update(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         if not is_training(message):
             return call_next(message, context)
-        operator = parse_attack(attack)
+        operator, round = parse_attack(attack), _advance_round(message, context)
         if isinstance(operator, LocalAttack):
-            return _attack_locally(operator, message, context, call_next)
+            return _attack_locally(operator, round, message, context, call_next)
         received = SentModel.from_record(_read_model(message))
         reply = call_next(message, context)
         if reply.has_error():
@@ -70,7 +73,8 @@ def _make_attack_mod(attack: str) -> Mod:
         received = exempt_integer_arrays(received, record)
         own = [received.compute_update(arrays)]
         clients = int(context.node_config.get("num-partitions", 2))
-        inputs = AttackInputs(own=own, round=_derive_seed(message, context), more={"honest": clients - 1})
+        seed = (round + 1) * SEEDS_PER_ROUND + partition(context)
+        inputs = AttackInputs(own=own, round=seed, clock=round, more={"honest": clients - 1})
         if has_memory(operator) or "center" in operator.vector_names:
             update = _run_with_state(operator, inputs, received, context)
         else:
@@ -115,13 +119,15 @@ def _write_state(context: Context, state: dict[str, Any]) -> None:
     context.state[ATTACK_TENSORS] = ArrayRecord({name: Array(tensor) for name, tensor in tensors.items()})
 
 
-def _attack_locally(attack: LocalAttack, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+def _attack_locally(
+    attack: LocalAttack, round: int, message: Message, context: Context, call_next: ClientAppCallable
+) -> Message:
     received = _read_model(message)
     attacker = LocalAttacker(attack)
     with attacker.watch_training():
         reply = call_next(message, context)
     memory = _read_state(context).get("local_memory", {}) if has_memory(attack) else {}
-    attacker.rewrite_reply(received, reply, memory)
+    attacker.rewrite_reply(received, reply, memory, round)
     if memory:
         _write_state(context, _read_state(context) | {"local_memory": drop_unstorable_memory(memory)})
     return reply
@@ -165,9 +171,9 @@ def _read_model(message: Message) -> ArrayRecord:
     return ArrayRecord({name: array if array.dtype else Array(array.numpy()) for name, array in record.items()})
 
 
-def _derive_seed(message: Message, context: Context) -> int:
-    """Return a different number for each round and partition. Flower's strategies send the round in their config."""
-    rounds = [
-        r["server-round"] for r in message.content.values() if isinstance(r, ConfigRecord) and "server-round" in r
-    ]
-    return (int(rounds[0]) if rounds else 0) * 1_000_003 + partition(context)  # type: ignore[arg-type]
+def _advance_round(message: Message, context: Context) -> int:
+    """Return the round from 0, and keep the next one in the client's context."""
+    least = context.state.metric_records[NEXT_ROUND]["round"] if NEXT_ROUND in context.state else 0
+    round = read_round(message, int(least))  # type: ignore[arg-type]
+    context.state[NEXT_ROUND] = MetricRecord({"round": round + 1})
+    return round

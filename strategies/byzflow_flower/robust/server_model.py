@@ -46,7 +46,8 @@ class ServerModel:
         """Take the model from a round's messages. `names` are those of the model that the strategy was given."""
         self.record = extract_sent_model(messages)
         part = select_trained_arrays(self.record, trained)
-        self.sent = SentModel.from_record(part, buffers, self._constants, self.record.keys() - part.keys())
+        untrained = {name: array for name, array in self.record.items() if name not in part}
+        self.sent = SentModel.from_record(part, buffers, self._constants, untrained)
         self._attached = frozenset(name for name in self.record if names and name not in names)
         if self._constants is None:
             self.ties.check_against_model(self.record)

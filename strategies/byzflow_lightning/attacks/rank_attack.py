@@ -107,7 +107,7 @@ class RankAttack:
         """Replace the attackers' vectors: by NaN, if too few honest ones are usable."""
         honest = {rank: self._split(vectors[rank]) for rank in self._honest if is_finite(vectors[rank])}
         own = [self._split(vectors[rank]) for rank in self._attackers]
-        inputs = replace(inputs, center=self.center, own=own)
+        inputs = replace(inputs, center=self.center, own=own, clock=self.steps)
         if inputs.against_state:
             state = state_to_extras(inputs.against_state, [*honest, *self._attackers])
             inputs = replace(inputs, against_state=state)

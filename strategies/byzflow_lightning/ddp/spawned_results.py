@@ -1,4 +1,4 @@
-"""The way of a record and a verdict from spawned ranks to the callback in the main process.
+"""The way of results from spawned ranks to a callback in the main process.
 
 Lightning calls no hook of a callback there. But it unpickles the results of rank 0, and that delivers them.
 """
@@ -32,6 +32,21 @@ class SpawnedResults:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _deliver_results, self._arguments
+
+
+class SpawnedAttribute:
+    """Sets an attribute of the registered object with this key, in the process that unpickles it."""
+
+    def __init__(self, key: str, name: str, value: Any) -> None:
+        self._arguments = key, name, value
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _deliver_attribute, self._arguments
+
+
+def _deliver_attribute(key: str, name: str, value: Any) -> None:
+    if (owner := _CALLBACKS.get(key)) is not None:
+        setattr(owner, name, value)
 
 
 def _deliver_results(key: str, record: Record, verdict: Verdict | None) -> None:

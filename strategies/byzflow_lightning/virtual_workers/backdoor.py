@@ -11,10 +11,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from byzflow.common.old_pickles import set_attributes
 from byzflow.errors import SpecError
 from byzflow.operators import Attack
 from byzflow.poisoning import PoisoningAttack
 from byzflow_lightning.ddp.hooks import Method, wrap_method
+from byzflow_lightning.ddp.spawned_results import SpawnedAttribute, register_callback
 
 log = getLogger("byzflow_lightning")
 NO_MEASURE = "attack_success is not logged: it needs batches (x, y), and forward(x) to score each class"
@@ -33,6 +35,11 @@ class Trigger:
         self._attack = attack
         self._max_value = -math.inf
         self._step = self._turn = 0
+        self._key = register_callback(self)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        set_attributes(self, state)
+        self._key = register_callback(self, state.get("_key", ""))
 
     @property
     def max_value(self) -> float:
@@ -43,7 +50,13 @@ class Trigger:
         self._max_value = value
 
     def follow_checkpoint(self, trainer: Any, key: str, decode: Callable[[Any], Any] = dict) -> None:
-        """Take the value from a callback's state, which Lightning loads only in `fit`. Unwrap the strategy later."""
+        """Take the value from a callback's state, which Lightning loads only in `fit`. Unwrap the strategy later.
+
+        A forked or spawned rank also returns its value to the main process, from which the next ranks start.
+        """
+
+        def add_value(get_results: Method, *args: Any) -> Any:
+            return get_results(*args) | {"byzflow_trigger": SpawnedAttribute(self._key, "max_value", self._max_value)}
 
         def load_checkpoint(load: Method, *args: Any, **kwargs: Any) -> Any:
             checkpoint = load(*args, **kwargs)
@@ -52,6 +65,8 @@ class Trigger:
             return checkpoint
 
         wrap_method(trainer.strategy, "load_checkpoint", load_checkpoint)
+        if hasattr(trainer.strategy.launcher, "get_extra_results"):
+            wrap_method(trainer.strategy.launcher, "get_extra_results", add_value)
 
     def begin_step(self, step: int, place: int = 0) -> None:
         """Set the number of the step, from 0. `poison` is then called for each attacker from `place` on."""

@@ -1,0 +1,99 @@
+"""The model within the checkpoint of a Flower run, of a federation, or of one of its processes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from byzflow.aggregation.state import SEPARATOR
+from byzflow.common.partial_state import check_trainable_arrays, load_arrays
+from byzflow.errors import ModelError
+from byzflow.learning.model_vector import describe_arrays
+
+BUFFER_PREFIX = "buffer/"
+
+
+def is_checkpoint(arrays: Mapping[str, Tensor], metadata: Mapping[str, str]) -> bool:
+    """Return whether a safetensors file is a stored state, in any format, and not a model file."""
+    return "tree" in metadata or any(SEPARATOR in name for name in arrays)
+
+
+def read_named_arrays(saved: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Return the model of a Flower run; nothing for another checkpoint."""
+    return {name: torch.as_tensor(values, device="cpu").clone() for name, values in saved.get("model", {}).items()}
+
+
+def load_named_arrays(arrays: Mapping[str, Tensor], module: nn.Module) -> None:
+    """Load a whole model, or its trained part. Raises ModelError or RuntimeError if the module is another one."""
+    arrays = _name_listed_arrays(arrays, module)
+    load_arrays(module, arrays)
+    check_trainable_arrays(module, arrays)
+
+
+def _name_listed_arrays(arrays: Mapping[str, Tensor], module: nn.Module) -> Mapping[str, Tensor]:
+    """Return the arrays of a list, which Flower numbers, by the names of the state dict or of the parameters."""
+    if list(arrays) != [str(place) for place in range(len(arrays))]:
+        return arrays
+    parameters = dict(module.named_parameters())
+    trainable = [name for name, parameter in parameters.items() if parameter.requires_grad]
+    for names in module.state_dict(), parameters, trainable:
+        if len(names) == len(arrays):
+            return dict(zip(names, arrays.values(), strict=True))
+    return arrays
+
+
+def select_learner_states(saved: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Return the state of a server or peer, or else those of the honest nodes. An attacker's has no "vector".
+
+    Nodes of the last round come first, and then those that have trained: the others' statistics are stale.
+    """
+    nodes = saved.get("nodes", {})
+    sampled = [state for id, state in nodes.items() if id in saved.get("sampled", ())]
+    trained = [state for state in nodes.values() if isinstance(state, Mapping) and state.get("steps")]
+    for states in [saved, saved.get("server"), saved.get("state")], sampled, trained, nodes.values():
+        learners = [state for state in states if isinstance(state, Mapping) and "vector" in state]
+        if learners:
+            return learners
+    return []
+
+
+def split_learner_states(states: list[Mapping[str, Any]], module: nn.Module) -> dict[str, Tensor]:
+    """Return the first flat model by the module's names, with the medians of the buffers outside it."""
+    vector = states[0]["vector"]
+    local = [key for key in states[0] if key.startswith(BUFFER_PREFIX)]
+    schema = describe_arrays(module)
+    layout = [array for array in schema if array.kind == "parameter"]
+    count = sum(array.numel for array in layout)
+    if len(vector) != count:  # buffers = "mix"
+        layout += [array for array in schema if array.kind == "buffer" and BUFFER_PREFIX + array.name not in local]
+    sizes = [array.numel for array in layout]
+    if len(vector) != sum(sizes):
+        raise ModelError(f"it holds {len(vector):,} numbers, and the module has {count:,} parameters")
+    arrays = {
+        array.name: part.reshape(array.shape).clone() for array, part in zip(layout, vector.split(sizes), strict=True)
+    }
+    for key in local:
+        arrays[key.removeprefix(BUFFER_PREFIX)] = _compute_median([state[key] for state in states if key in state])
+    return arrays
+
+
+@torch.no_grad()
+def copy_learner_arrays(arrays: Mapping[str, Tensor], module: nn.Module) -> None:
+    """Load the result of `split_learner_states`. Unlike a state dict, it has a tied array once, and unsaved buffers."""
+    targets = dict(module.named_parameters()) | dict(module.named_buffers())
+    for name, array in arrays.items():
+        if name not in targets or targets[name].shape != array.shape:
+            raise ModelError(f"the module has no buffer {name} of the shape {tuple(array.shape)}")
+    for name, array in arrays.items():
+        if not targets[name].cpu().equal(array):  # a constant may be an expanded view, which cannot be written
+            targets[name].copy_(array)
+
+
+def _compute_median(buffers: list[Tensor]) -> Tensor:
+    """Integers get the lower median. As in a model's file, a node whose training has failed does not count."""
+    ordered = torch.stack([buffer for buffer in buffers if buffer.isfinite().all()] or buffers).sort(0).values
+    low, high = ordered[(len(ordered) - 1) // 2], ordered[len(ordered) // 2]
+    return torch.where(low == high, low, low / 2 + high / 2) if low.is_floating_point() else low

@@ -1,0 +1,22 @@
+"""The ClientApp: Lightning trains the adapters and the head, and only these travel."""
+
+from __future__ import annotations
+
+from flwr.app import Context
+from flwr.clientapp.mod import message_size_mod
+
+from byzflow_flower import reveal_partition
+from byzflow_lightning import client_app
+from tickets.task import Router, Site
+
+
+def module(context: Context) -> Router:
+    return Router(str(context.run_config["model"]), float(context.run_config["learning-rate"]))
+
+
+def datamodule(context: Context) -> Site:
+    site, run = int(context.node_config["partition-id"]), context.run_config
+    return Site(str(run["model"]), site, is_broken=site == run["broken-site"])
+
+
+app = client_app(module=module, datamodule=datamodule, mods=[message_size_mod, reveal_partition])

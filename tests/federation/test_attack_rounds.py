@@ -1,0 +1,211 @@
+"""One stateful, delayed attack strikes in the same rounds at each entry point."""
+
+from dataclasses import dataclass
+from functools import partial
+from typing import ClassVar
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from torch import nn
+
+import byzflow
+from byzflow.federation import HonestNode, Rounds
+from byzflow.testing import check_operator
+from byzflow_lightning import AttackedDDP, VirtualWorkers
+from tests.federation.loop_peers import WAIT_S, run_sites
+from tests.flower.federation import make_reply
+from tests.lightning.flower_clients import (
+    ArrayRecord,
+    ClientApp,
+    ConfigRecord,
+    LocalGrid,
+    Message,
+    RecordDict,
+)
+
+from byzflow_flower import AttackedGrid  # isort: skip  # after the module that filters Flower's warnings
+from byzflow_flower.mods import send  # isort: skip
+
+DELAY = 3
+ROUNDS = 6
+STRIKES = [3, 4, 5]
+STRENGTH = 1e4  # far beyond an honest step, which is about 1
+
+
+@dataclass(frozen=True)
+class Forgetful(byzflow.Attack, byzflow.Mixing):
+    """Send the honest mean for some rounds, and then a multiple of it."""
+
+    name: ClassVar[str] = "forgetful"
+
+    def weights(self, gram, *, round):
+        return (STRENGTH if round >= DELAY else 1.0) * gram.mean_of(range(gram.n))
+
+
+@dataclass(frozen=True)
+class Sleeper(Forgetful):
+    """Strike as `Forgetful`, but only with the memory of an earlier call."""
+
+    name: ClassVar[str] = "sleeper"
+
+    def weights(self, gram, *, round, calls=0):
+        return super().weights(gram, round=round if calls else 0)
+
+    def remember(self, step):
+        return {"calls": step.extras.get("calls", 0) + 1}
+
+
+@dataclass(frozen=True)
+class Insider(byzflow.Attack, byzflow.Mixing):
+    """Require the aggregator and its state."""
+
+    name: ClassVar[str] = "insider"
+
+    def weights(self, gram, *, against, against_state):
+        return -gram.mean_of(range(gram.n))
+
+
+def list_strikes(models):
+    """Return the rounds from 0 in which the mean of the updates was large."""
+    steps = torch.tensor([float(model) for model in models]).diff().abs()
+    return (steps > STRENGTH / 100).nonzero().flatten().tolist()
+
+
+def run_flower(attack, as_mod, skipped=(), sends_round=True):
+    """Node 1 attacks, and is not sampled in the `skipped` rounds."""
+
+    def make_app(*mods):
+        app = ClientApp(mods=list(mods))
+        app.train()(lambda message, _: make_reply(message, {"w": torch.ones(1).numpy()}, {"num-examples": 1}))
+        return app
+
+    grid = LocalGrid({1: make_app(send(attack)) if as_mod else make_app(), 2: make_app(), 3: make_app()})
+    if not as_mod:
+        grid = AttackedGrid(grid, attack, nodes=[1])
+    models = [0.0]
+    for round in range(ROUNDS):
+        config = ConfigRecord({"server-round": round + 1} if sends_round else {})
+        content = {"arrays": ArrayRecord({"w": torch.zeros(1)}), "config": config}
+        nodes = [2, 3] if round in skipped else [1, 2, 3]
+        replies = grid.send_and_receive([Message(RecordDict(content), node, "train") for node in nodes])
+        models.append(models[-1] + sum(reply.content["arrays"]["w"].numpy().item() for reply in replies))
+    return list_strikes(models)
+
+
+class Climber(HonestNode):
+    """Each step adds 1 to its model."""
+
+    def __init__(self):
+        self.models = [torch.zeros(1)]
+
+    def next_batch(self):
+        return None, None
+
+    def honest_gradient(self, x, y):
+        return -torch.ones(1)
+
+    def apply_server_gradient(self, gradient):
+        self.models.append(self.models[-1] - gradient)
+
+
+def run_federation(attack):
+    nodes = [Climber(), Climber(), Climber(), byzflow.AttackNode(attack)]
+    byzflow.Federation(nodes, "star", "mean", f=0).train(ROUNDS)
+    return list_strikes(nodes[0].models)
+
+
+def run_peers(attack):
+    def run_site(peers, index):
+        model, models = nn.Linear(1, 1, bias=False), [0.0]
+        nn.init.zeros_(model.weight)
+        with byzflow.AttackedPeer(model, peers, index, attack, attackers=[2], aggregator="mean", timeout=WAIT_S) as peer:
+            for _ in range(ROUNDS):
+                model.weight.data += 1
+                peer.mix()
+                models.append(model.weight.item())
+        return models
+
+    return list_strikes(run_sites(run_site, 3)[0])
+
+
+class Slope(pl.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.w = nn.Parameter(torch.zeros(1))
+
+    def training_step(self, batch, index):
+        return -self.w.sum()
+
+    def on_train_batch_end(self, outputs, batch, index):
+        self.log(f"after {index}", self.w.item(), batch_size=1)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 1.0)
+
+
+def run_trainer(attack, is_virtual):
+    options = {"accelerator": "cpu", "logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+    if is_virtual:
+        options["callbacks"] = [VirtualWorkers(4, 1, attack=attack, aggregator="mean", worker_momentum=0.0)]
+    else:
+        options |= {"callbacks": [AttackedDDP(attack, ranks=[1])], "strategy": "ddp_fork", "devices": 2}
+    trainer = pl.Trainer(max_steps=ROUNDS, **options)
+    trainer.fit(Slope(), torch.utils.data.DataLoader(torch.zeros(64, 1), 4))
+    return list_strikes([0.0, *(trainer.callback_metrics[f"after {step}"] for step in range(ROUNDS))])
+
+
+@pytest.mark.medium
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    "run",
+    [
+        pytest.param(partial(run_flower, as_mod=True), id="mod"),
+        pytest.param(partial(run_flower, as_mod=True, sends_round=False), id="mod without a round"),
+        pytest.param(partial(run_flower, as_mod=True, skipped=[0, 2]), id="sampled mod"),
+        pytest.param(partial(run_flower, as_mod=False), id="grid"),
+        pytest.param(partial(run_flower, as_mod=False, sends_round=False), id="grid without a round"),
+        pytest.param(partial(run_flower, as_mod=False, skipped=[0, 2]), id="sampled grid"),
+        pytest.param(run_federation, id="federation"),
+        pytest.param(run_peers, id="peers"),
+        pytest.param(partial(run_trainer, is_virtual=True), id="virtual workers"),
+        pytest.param(partial(run_trainer, is_virtual=False), id="ddp", marks=pytest.mark.slow),
+    ],
+)
+def test_a_delayed_attack_strikes_in_the_same_rounds(run):
+    assert run(Sleeper(f=1)) == STRIKES
+    assert run(Forgetful(f=1)) == STRIKES
+
+
+SEEN_ROUNDS = []
+
+
+@dataclass(frozen=True)
+class Witness(byzflow.Attack, byzflow.Mixing):
+    """Note the round of each call."""
+
+    name: ClassVar[str] = "witness"
+
+    def weights(self, gram, *, round):
+        SEEN_ROUNDS.append(round)
+        return gram.mean_of(range(gram.n))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("graph", "fraction"), [("star", 0.5), ("ring", 1.0)])
+def test_a_federation_passes_its_round_whoever_is_sampled_or_receives(graph, fraction):
+    x = torch.randn(16, 2)
+    nodes = [byzflow.LearnerNode(nn.Linear(2, 2), (x, (x[:, 0] > 0).long())) for _ in range(7)]
+    nodes.append(byzflow.AttackNode(Witness(f=1)))
+    federation = byzflow.Federation(nodes, graph, "median", f=1, begin="copy", rounds=Rounds(fraction=fraction))
+    SEEN_ROUNDS.clear()
+    history = federation.train(8)
+    present = [round for round, report in enumerate(history) if graph == "ring" or 7 in report.weights]
+    assert sorted(set(SEEN_ROUNDS)) == present
+    assert list(range(len(SEEN_ROUNDS))) != SEEN_ROUNDS, "a count of the calls must differ from the round"
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("attack", [Forgetful(f=1), Sleeper(f=1), Insider(f=1)], ids=str)
+def test_check_operator_passes_the_documented_arguments(attack):
+    check_operator(attack)

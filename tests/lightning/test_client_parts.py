@@ -1,0 +1,145 @@
+"""`client_app` with a frozen backbone: only the arrays that the server sends travel."""
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, TensorDataset
+
+from byzflow.errors import ModelError
+from tests.lightning.flower_clients import (
+    ArrayRecord,
+    FedAvg,
+    LocalGrid,
+    Robust,
+    client_app,
+    collect_trained_arrays,
+    read_reply_weights,
+    send_arrays,
+)
+
+pytestmark = pytest.mark.medium
+HEAD = ["head.weight", "head.bias"]
+STATISTICS = ["backbone.1.running_mean", "backbone.1.running_var", "backbone.1.num_batches_tracked"]
+
+
+class FineTuned(pl.LightningModule):
+    def __init__(self, is_frozen=True):
+        super().__init__()
+        with torch.random.fork_rng():
+            torch.manual_seed(0)
+            self.backbone = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8)).requires_grad_(not is_frozen)
+            self.head = nn.Linear(8, 2)
+
+    def training_step(self, batch, index):
+        return cross_entropy(self.head(self.backbone(batch[0])), batch[1])
+
+    def validation_step(self, batch, index):
+        self.log("loss", self.training_step(batch, index))
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.head.parameters(), lr=0.5)
+
+
+class FrozenInSetup(FineTuned):
+    def __init__(self):
+        super().__init__(is_frozen=False)
+
+    def setup(self, stage):
+        self.backbone.requires_grad_(False)
+
+
+class UnfrozenLater(FineTuned):
+    def on_train_epoch_start(self):
+        self.backbone.requires_grad_(True)
+
+
+class WithoutSavedBackbone(FineTuned):
+    """The recipe of Lightning's manual."""
+
+    def __init__(self):
+        super().__init__(is_frozen=False)
+        self.strict_loading = False
+
+    def state_dict(self):
+        return {name: array for name, array in super().state_dict().items() if "backbone" not in name}
+
+
+class Tied(FineTuned):
+    def __init__(self):
+        super().__init__()
+        self.twin = self.head
+
+
+class Site(pl.LightningDataModule):
+    def train_dataloader(self):
+        x = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
+        return DataLoader(TensorDataset(x, (x[:, 0] > 0).long()), 8)
+
+    val_dataloader = train_dataloader
+
+
+def make_app(module=FineTuned, **options):
+    return client_app(module=lambda _: module(), datamodule=lambda _: Site(), **options)
+
+
+def make_arrays(names):
+    return {name: array + 1 for name, array in FineTuned().state_dict().items() if name in names}
+
+
+@pytest.mark.parametrize("module", [FineTuned, FrozenInSetup, WithoutSavedBackbone, Tied])
+def test_the_head_alone_trains_as_within_the_whole_model(module):
+    head = make_arrays(HEAD)
+    whole = read_reply_weights(send_arrays(make_app(), FineTuned().state_dict() | head))
+    reply = read_reply_weights(send_arrays(make_app(module), head))
+    assert list(reply) == HEAD
+    assert all(reply[name].equal(whole[name]) and not reply[name].equal(head[name]) for name in HEAD)
+    assert not send_arrays(make_app(module), head, "evaluate").has_error()
+
+
+@pytest.mark.parametrize(
+    ("module", "kind", "missing"),
+    [
+        (lambda: FineTuned(is_frozen=False), "train", "backbone.0.weight"),
+        (lambda: FineTuned(is_frozen=False), "evaluate", "backbone.0.weight"),
+        (UnfrozenLater, "train", "backbone.0.weight"),
+    ],
+)
+def test_a_missing_trainable_array_is_an_error(module, kind, missing):
+    reason = send_arrays(make_app(module), make_arrays(HEAD), kind).error.reason
+    assert missing in reason
+    assert "strict_loading" in reason
+
+
+def test_an_unknown_array_is_an_error_unless_the_module_allows_it():
+    arrays = make_arrays(HEAD) | {"other": torch.ones(1)}
+    assert "no array other" in send_arrays(make_app(), arrays).error.reason
+    assert list(read_reply_weights(send_arrays(make_app(WithoutSavedBackbone), arrays))) == HEAD
+
+
+@pytest.mark.parametrize(
+    ("names", "buffers", "warns"), [(HEAD, "send", True), (HEAD, "local", False), (HEAD + STATISTICS, "send", False)]
+)
+def test_statistics_that_get_lost_give_a_warning(names, buffers, warns, caplog):
+    reply = read_reply_weights(send_arrays(make_app(buffers=buffers), make_arrays(names)))
+    assert reply.keys() == set(names)
+    assert ("changes backbone.1.running_mean" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("precision", ["32-true", "bf16-true"])
+def test_the_server_may_name_the_trained_arrays_of_a_whole_model(precision):
+    start = FineTuned().state_dict()
+    grid = LocalGrid(dict.fromkeys([1, 2, 3], make_app(trainer={"precision": precision})))
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), trained=("head.*",))
+    end = strategy.start(grid, ArrayRecord(start), 1).arrays.to_torch_state_dict()
+    assert not strategy.audit[0].rejected
+    assert [name for name in start if not end[name].equal(start[name])] == HEAD
+
+
+def test_the_first_model_has_the_trainable_arrays_and_the_statistics():
+    assert list(collect_trained_arrays(FineTuned())) == STATISTICS + HEAD
+    assert list(collect_trained_arrays(Tied()))[-2:] == ["twin.weight", "twin.bias"]
+    assert collect_trained_arrays(FineTuned().bfloat16())["head.bias"].dtype == "float32"
+    with pytest.raises(ModelError, match="no parameter that requires a gradient"):
+        collect_trained_arrays(FineTuned().requires_grad_(False))
