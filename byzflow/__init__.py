@@ -15,6 +15,7 @@ from byzflow.common.lazy import export_lazily
 __version__ = "0.15.0"
 
 if TYPE_CHECKING:
+    from byzflow import upgrade as upgrade
     from byzflow.aggregation.kappa_search import kappa_search as kappa_search
     from byzflow.aggregation.theory import theory as theory
     from byzflow.aggregation.validation_loss import ValidationLoss as ValidationLoss
@@ -64,6 +65,7 @@ __all__, __getattr__, __dir__ = export_lazily(
         "rows": "Streamed",
         "registry.spec": "parse",
         "aggregation.kappa_search": "kappa_search",
+        "upgrade": "upgrade",
         "verdicts.files": "make_verdict",
         "verdicts.verdict": "Verdict",
     },

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Mapping
-from types import MemberDescriptorType
 from typing import Any
+
+from byzflow.common.attributes import get_attributes as get_attributes
+from byzflow.common.attributes import set_attributes as set_attributes
+from byzflow.upgrade.states import RemovedPart as RemovedPart
 
 
 def make_setstate(renamed: Mapping[str, str] | None = None, **added: Any) -> Callable[[Any, Any], None]:
@@ -26,21 +29,6 @@ def make_setstate(renamed: Mapping[str, str] | None = None, **added: Any) -> Cal
             object.__setattr__(instance, name, value)
 
     return set_state
-
-
-def get_attributes(instance: object) -> dict[str, Any]:
-    """Return the attributes of an object, with those that a subclass keeps in `__slots__`."""
-    state = object.__getstate__(instance)
-    return vars(instance) | (state[1] if isinstance(state, tuple) else {})
-
-
-def set_attributes(instance: object, state: Any) -> None:
-    """Restore the result of `get_attributes`, or of Python's own `__getstate__`. No property is called."""
-    for name, value in ((state[0] or {}) | state[1] if isinstance(state, tuple) else state).items():
-        if isinstance(getattr(type(instance), name, None), MemberDescriptorType):
-            object.__setattr__(instance, name, value)
-        else:
-            vars(instance)[name] = value
 
 
 def convert_learner_state(state: dict[str, Any], classification: object) -> dict[str, Any]:
@@ -70,7 +58,3 @@ def convert_peer(attributes: dict[str, Any], options_class: type, log_class: typ
     if "_history" in attributes:
         attributes["_options"] = options_class(f=attributes["_f"])
         attributes["_log"] = log_class(reports=[vars(report) for report in attributes["_history"]])
-
-
-class RemovedPart:
-    """The attributes of a private part of an old object. The object reads them, and builds its parts anew."""

@@ -70,6 +70,8 @@ def find_layer_violations(sources):
             depth = next((i for i, (a, b) in enumerate(zip(importer, imported, strict=False)) if a != b), None)
             if depth is None or "__init__" in (importer[depth], imported[depth]):
                 continue  # a package hands on the names below it
+            if depth == 1 and "upgrade" in (importer[1], imported[1]):
+                continue  # readers of all layers call it, and it builds their objects
             folder = ".".join(importer[:depth])
             layers = LAYER_ORDERS.get(folder, "").split()
             heights = {unit: height for height, layer in enumerate(layers) for unit in layer.split("+")}
@@ -115,7 +117,7 @@ def test_an_upward_import_is_found(module, code):
 
 def test_each_part_of_the_core_has_a_layer():
     parts = {module.split(".")[1] for module in read_sources() if module.startswith("byzflow.")}
-    assert parts - {"__init__"} == set(LAYER_ORDERS["byzflow"].replace("+", " ").split())
+    assert parts - {"__init__", "upgrade"} == set(LAYER_ORDERS["byzflow"].replace("+", " ").split())
 
 
 def test_the_reference_lists_each_loose_module_of_the_core():
