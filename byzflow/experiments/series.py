@@ -12,7 +12,7 @@ from byzflow.errors import SpecError, suggest_names
 from byzflow.experiments.plan import Plan, PlannedRun
 
 METRIC, SUCCESS = "accuracy", "attack_success"
-EARLIER_RUNS = "runs of byzflow 0.1 have only accuracy and loss: `byzflow sweep --again` trains them anew"
+MORE_METRICS = "runs that have only accuracy and loss get all metrics by `byzflow sweep --again`"
 MAX_WILDCARDS = 3
 T_QUANTILES = (4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262)
 """Student's t for 95 % with 2 to 9 degrees of freedom."""
@@ -59,7 +59,7 @@ def match_metrics(patterns: Sequence[str], series: Sequence[Series]) -> list[str
         if not matches:
             message = f"--metric: no run has {pattern!r}; {suggest_names(pattern, stored)}"
             if {"balanced_accuracy", "rmse"}.isdisjoint(stored):
-                message += f"; {EARLIER_RUNS}"
+                message += f"; {MORE_METRICS}"
             raise SpecError(message)
         names += matches
     return list(dict.fromkeys(names))

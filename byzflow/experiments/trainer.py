@@ -28,7 +28,7 @@ from byzflow.common.blocking import run_blocking
 from byzflow.common.devices import AUTO, CPU
 from byzflow.common.system import count_processors
 from byzflow.config import schemas
-from byzflow.config.config import NEWER_DATA_SETS, Config, Note, is_data_path
+from byzflow.config.config import Config, Note, is_data_path
 from byzflow.config.device import KEY, choose_configured_device, describe_choice, get_device_kind, use_reserved_gpu
 from byzflow.config.sections import DATA_SETS
 from byzflow.config.typed_file import convert_to_struct
@@ -228,11 +228,9 @@ def _confine_paths(settings: dict[str, Any], folders: tuple[str, ...]) -> None:
     """Replace each path of `extract_settings` by a checked one. Raises SpecError for one outside the folders."""
     data, graph = settings["data"], settings["federation"]["topology"]
     name, data_set = data["name"], data["name"].replace("-", "").lower()
-    is_path = data_set not in (*DATA_SETS, *NEWER_DATA_SETS) or (is_inside(name, folders) and is_data_path(name))
+    is_path = data_set not in DATA_SETS or (is_inside(name, folders) and is_data_path(name))
     data["name"] = require_readable("data.name", name, folders) if is_path else data_set  # no folder has this spelling
-    if data["name"] in NEWER_DATA_SETS and is_data_path(data_set):  # a folder of this name would be read in its place
-        data["name"] = require_readable("data.name", data_set, folders)
-    if data["name"] in ("mnist", "fashion_mnist", "cifar10", *NEWER_DATA_SETS):
+    if not is_path and data_set not in ("digits", "synthetic", "mnist1d"):  # only these need no files
         data["root"] = require_readable("data.root", Config().data.root, folders)
     if data["description"] is not None:
         data["description"] = require_readable("data.description", data["description"], folders)

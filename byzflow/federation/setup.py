@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from byzflow.aggregation.choice import Group
-from byzflow.errors import ByzflowError
 from byzflow.federation import programs
 from byzflow.federation.clusters import GROUPS_SETTING, cluster
 from byzflow.federation.rounds.aggregation import NodeAggregator
@@ -66,23 +65,13 @@ def measure_group(
     return Group(size, attackers=most_attackers, is_sparse=size < len(senders))
 
 
-def check_run(
-    operator: Operator, run: Run, honest: Iterable[NodeId], names: Mapping[NodeId, str], *, strict: bool = True
-) -> list[str]:
-    """Return the warnings at the start of a run. Raises a ByzflowError for settings that cannot work.
-
-    Without `strict`, only invalid sizes raise, and other faults are warnings: nodes of version 0.2 start with them.
-    """
+def check_run(operator: Operator, run: Run, honest: Iterable[NodeId], names: Mapping[NodeId, str]) -> list[str]:
+    """Return the warnings at the start of a run. Raises a ByzflowError for settings that cannot work."""
     protection = check_declared_sizes(operator, run, names)
     warnings = [protection] if protection else []
     if run.centre is None:
         warnings += list_model_warnings(operator)
-    try:
-        check_ranges(run)
-        if GROUPS_SETTING not in run.settings:
-            warnings += check_enough_senders(operator, run, honest)
-    except ByzflowError as error:
-        if strict:
-            raise
-        warnings.append(str(error))
+    check_ranges(run)
+    if GROUPS_SETTING not in run.settings:
+        warnings += check_enough_senders(operator, run, honest)
     return warnings

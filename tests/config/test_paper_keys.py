@@ -201,8 +201,8 @@ def test_a_node_gives_the_mean_of_the_last_evaluations(tmp_path: Path) -> None:
     assert end["mean_of_last"]["metrics"]["loss"] == pytest.approx(expected)
 
 
-def test_a_folder_of_the_user_keeps_the_name_of_a_newer_data_set(tmp_path: Path, monkeypatch) -> None:
+def test_a_folder_with_the_name_of_a_data_set_is_written_as_a_path(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert not is_data_path("emnist")
     Path("emnist").mkdir()
-    assert is_data_path("emnist")
+    assert not is_data_path("emnist")
+    assert is_data_path("./emnist")

@@ -218,13 +218,6 @@ def test_pdflatex_gets_the_characters_that_it_knows_and_others_a_note(stored_swe
     assert "LuaLaTeX" in invoke_cli("report", stored_sweep, "--format", "booktabs").stderr
 
 
-def test_the_tables_of_escapes_keep_their_released_path():
-    from byzflow.experiments.report import LATEX_ESCAPES, NON_LATEX_CHARS
-
-    assert "%".translate(LATEX_ESCAPES) == r"\%"
-    assert NON_LATEX_CHARS.findall("a 中") == ["中"]
-
-
 def test_the_spreads():
     texts = [str(Mean.from_values([0.1, 0.5, 0.9], style=Style(name))) for name in ("interval", "std", "sem", "range")]
     assert texts == ["0.50 ± 0.99", "0.50 ± 0.40", "0.50 ± 0.23", "0.50 [0.10, 0.90]"]

@@ -90,18 +90,10 @@ class CorruptBuffersWorker(Worker):
 
 
 class WorkerWithoutBuffers(Worker):
-    """A worker that knows no buffers, as in version 0.2."""
+    """A worker that sends no buffers."""
 
     def _list_message_checks(self) -> Any:
         return {type: rule for type, rule in super()._list_message_checks().items() if type != BUFFERS}
-
-
-class ServerWithoutBuffers(Server):
-    """A server that knows no buffers, as in version 0.2."""
-
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self._buffers = SharedBuffers(nn.Identity(), CONTRACT)
 
 
 def test_a_wrong_worker_cannot_choose_them_while_an_honest_one_is_gone(tmp_path: Path, monkeypatch: Any) -> None:
@@ -129,14 +121,6 @@ def test_workers_without_buffers_take_part(tmp_path: Path, old: int, count: int)
     assert len({outcome.digest for outcome in outcomes.values()}) == 1
     assert server.model.trained()[COUNT_KEY] == count
     assert ["2 workers, and 1 sent" in line for line in warnings] == ([] if count else [True])
-
-
-@pytest.mark.medium
-def test_workers_send_no_buffers_to_a_server_that_does_not_ask(tmp_path: Path) -> None:
-    deployment = make_batchnorm_deployment(tmp_path)
-    server = ServerWithoutBuffers(deployment)
-    asyncio.run(run_processes([server, *(Worker(deployment, id) for id in range(4))]))
-    assert not server.network.traffic.refused
 
 
 @pytest.mark.parametrize("wrong", [math.nan, math.inf])

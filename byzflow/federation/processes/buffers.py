@@ -1,6 +1,6 @@
 """The buffers of a model in a star of processes, such as BatchNorm's statistics. The server has no data for them.
 
-The server sends its buffers before its model, and so asks for those of the worker. A server of version 0.2 never asks.
+The server sends its buffers before its model, and so asks for those of the worker.
 A worker sends its buffers just before its update, so the server never waits for them.
 """
 

@@ -147,7 +147,7 @@ class NodeProcess(LinkedNode):
 
     def _check_run(self, names: Mapping[NodeId, str]) -> None:
         honest = [node for node in self.common.at(0).nodes if node not in self.deployment.byzantine]
-        for warning in check_run(self.deployment.operator, self.common, honest, names, strict=False):
+        for warning in check_run(self.deployment.operator, self.common, honest, names):
             self.warn(warning)
 
     @property

@@ -354,7 +354,7 @@ class Server(NodeProcess):
             self._lacked_buffers = True
             self.warn(
                 f"round {self._round + 1}: buffers such as BatchNorm's statistics need {self.common.f + 1} workers, "
-                f"and {len(claims)} sent theirs: upgrade the workers that run byzflow 0.2"
+                f"and {len(claims)} sent theirs, so the model keeps its buffers"
             )
         return medians
 
