@@ -78,7 +78,7 @@ def _apply_earlier_defaults(run: PlannedRun) -> PlannedRun:
     from byzflow.config.schemas import resolve_topology
     from byzflow.config.stored_split import apply_earlier_split
     from byzflow.registry.auto import expand_auto
-    from byzflow.registry.spec import format_stored_spec, parse_aggregator
+    from byzflow.registry.spec import parse_aggregator
 
     section = run.config.aggregation
     resolved = Resolved(run.config, resolve_topology(run.config))
@@ -88,7 +88,7 @@ def _apply_earlier_defaults(run: PlannedRun) -> PlannedRun:
         spec = EARLIER_DEFAULTS[resolved.kind] if f else "mean"
     elif run.auto is not None:
         spec = expand_auto(run.auto.spec, run.auto.rule, f)
-    config = replace_keys(run.config, "aggregation", aggregator=format_stored_spec(parse_aggregator(spec, f)))
+    config = replace_keys(run.config, "aggregation", aggregator=str(parse_aggregator(spec, f)))
     if run.follows_default_f:
         config = replace_keys(config, "federation", exchange="")
     return replace(run, config=apply_earlier_split(config))

@@ -8,6 +8,7 @@ import shutil
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import MISSING
 from pathlib import Path
 from typing import Any
 
@@ -20,12 +21,15 @@ from byzflow.cli import group
 from byzflow.config import config
 from byzflow.config.data import do_readers_agree
 from byzflow.experiments import plan, trainer
-from byzflow.experiments.identity import RESULT_NEUTRAL_KEYS
-from byzflow.parameters import ALWAYS, format_spec_value, load_first_defaults
+from byzflow.experiments.identity import ALWAYS_COUNTED_KEYS, RESULT_NEUTRAL_KEYS
+from byzflow.parameters import format_spec_value, list_parameters
 from byzflow.registry.plugins import installed
 from tests.released.future_release import patch_operator_defaults, patch_training_defaults, simulate_release
-from tests.released.releases import FOLDER, RELEASES
+from tests.released.releases import FOLDER, RELEASES, ROOT
 
+ALWAYS = "always"
+"""In the place of a first default: stored specs and ids have the setting with any value."""
+REMOVED_OPERATORS = {"validated_mean"}
 SWEEPS = [release for release in RELEASES if (FOLDER / release / "sweep").is_dir()]
 
 
@@ -72,23 +76,15 @@ def test_new_settings_train_nothing_again(sweep_folder: Path, release_patch: pyt
 
 
 @pytest.mark.sweep(quick=1)
-def test_a_changed_default_is_another_run_and_the_old_value_finds_the_old_one(
+def test_a_changed_default_of_a_counted_key_is_another_run_and_the_old_value_finds_the_old_one(
     sweep_folder: Path, release_patch: pytest.MonkeyPatch
 ) -> None:
     before = read_small_sweep_report()
-    patch_training_defaults(release_patch, server_momentum=0.5, lr=0.2)
+    patch_training_defaults(release_patch, server_lr=0.5)
     assert "4 runs, 0 done" in invoke_cli("sweep", "small.toml", "--check")
-    old = "--set", "training.server_momentum=0", "--set", "training.lr=0.1"
+    old = "--set", "training.server_lr=1"
     assert "4 runs, 4 done" in invoke_cli("sweep", "small.toml", "--check", *old)
     assert read_small_sweep_report(*old) == before
-
-
-@pytest.mark.sweep(quick=2)
-def test_the_same_holds_for_a_parameter_of_an_operator(sweep_folder: Path, release_patch: pytest.MonkeyPatch) -> None:
-    """The runs are of `nnm | trimmed_mean` under the default attack."""
-    patch_operator_defaults(release_patch, "sign_flip", scale=2.0)
-    assert "1 run, 0 done" in invoke_cli("sweep", "own.toml", "--check")
-    assert "1 run, 1 done" in invoke_cli("sweep", "own.toml", "--check", "--set", "attack.name=sign_flip(scale=1)")
 
 
 @pytest.mark.sweep(quick=1)
@@ -126,6 +122,31 @@ def test_stored_runs_have_the_same_figures_when_they_are_trained_again(sweep_fol
     assert not stored
 
 
+def load_first_defaults() -> dict[str, dict[str, dict[str, Any]]]:
+    return json.loads((ROOT / "tests" / "data" / "first_defaults.json").read_text(encoding="utf-8"))
+
+
+def test_no_default_of_a_key_has_changed() -> None:
+    """An id omits a key at its default. If one is told here, stored sweeps need a migration of their ids."""
+    defaults = json.loads(json.dumps(config.Config().as_dict()))
+    for section, keys in ALWAYS_COUNTED_KEYS.items():
+        defaults[section] |= dict.fromkeys(keys, ALWAYS)
+    first = dict(config.flatten_keys(load_first_defaults()["keys"]))
+    current = dict(config.flatten_keys(defaults))
+    assert {key: current[key] for key in first.keys() & current.keys() if current[key] != first[key]} == {}
+
+
+def test_no_default_of_an_operator_has_changed() -> None:
+    """A spec omits a parameter at its default. If one is told here, ledgers, checkpoints and ids need a migration."""
+    first, changed = load_first_defaults()["operators"], []
+    for name in first.keys() - REMOVED_OPERATORS:
+        for parameter in list_parameters(installed().find(name).operator):
+            default = ALWAYS if parameter.default is MISSING else parameter.default
+            if first[name].get(parameter.name, default) != default:
+                changed.append(f"{name}({parameter.name})")
+    assert not changed
+
+
 @pytest.mark.parametrize("release", SWEEPS)
 def test_the_first_default_of_each_released_setting_is_kept(release: str) -> None:
     """A setting that is told here belongs into first_defaults.json, with the default of this release."""
@@ -151,7 +172,7 @@ def test_the_first_default_of_each_released_setting_is_kept(release: str) -> Non
 
 def test_ids_have_the_first_names_of_operators() -> None:
     """Make a new name an alias: the class keeps its `name`."""
-    names = load_first_defaults()["operators"]
+    names = load_first_defaults()["operators"].keys() - REMOVED_OPERATORS
     assert [name for name in names if installed().find(name).operator.name != name] == []
 
 
