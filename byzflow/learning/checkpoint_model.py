@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from byzflow.aggregation.state import SEPARATOR
 from byzflow.common.partial_state import check_trainable_arrays, load_arrays
+from byzflow.common.state_tree import decode_state_tree
 from byzflow.errors import ModelError
 from byzflow.learning.model_vector import describe_arrays
 
@@ -46,18 +47,37 @@ def _name_listed_arrays(arrays: Mapping[str, Tensor], module: nn.Module) -> Mapp
 
 
 def select_learner_states(saved: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """Return the state of a server or peer, or else those of the honest nodes. An attacker's has no "vector".
+    """Return the state of a server or peer, or else those of the honest nodes.
 
+    Each has a flat "vector", or the "state_dict" of a peer with a Lightning Trainer. An attacker's has neither.
     Nodes of the last round come first, and then those that have trained: the others' statistics are stale.
     """
     nodes = saved.get("nodes", {})
     sampled = [state for id, state in nodes.items() if id in saved.get("sampled", ())]
     trained = [state for state in nodes.values() if isinstance(state, Mapping) and state.get("steps")]
     for states in [saved, saved.get("server"), saved.get("state")], sampled, trained, nodes.values():
-        learners = [state for state in states if isinstance(state, Mapping) and "vector" in state]
+        learners = [state for state in states if isinstance(state, Mapping) and state.keys() & {"vector", "fit"}]
         if learners:
-            return learners
+            return list(map(_decode_trainer_state, learners))
     return []
+
+
+def _decode_trainer_state(state: Mapping[str, Any]) -> Mapping[str, Any]:
+    if "fit" not in state:
+        return state
+    return {"state_dict": decode_state_tree(state["fit"]["checkpoint"])["state_dict"]}
+
+
+def load_learner_states(states: list[Mapping[str, Any]], module: nn.Module) -> None:
+    """Load the first state's parameters, and the medians of the buffers. Raises as `load_named_arrays` does."""
+    if "vector" in states[0]:
+        _copy_learner_arrays(split_learner_states(states, module), module)
+        return
+    arrays = dict(states[0]["state_dict"])
+    for name, _ in module.named_buffers(remove_duplicate=False):
+        if name in arrays:
+            arrays[name] = _compute_median([state["state_dict"][name] for state in states])
+    load_named_arrays(arrays, module)
 
 
 def split_learner_states(states: list[Mapping[str, Any]], module: nn.Module) -> dict[str, Tensor]:
@@ -81,7 +101,7 @@ def split_learner_states(states: list[Mapping[str, Any]], module: nn.Module) -> 
 
 
 @torch.no_grad()
-def copy_learner_arrays(arrays: Mapping[str, Tensor], module: nn.Module) -> None:
+def _copy_learner_arrays(arrays: Mapping[str, Tensor], module: nn.Module) -> None:
     """Load the result of `split_learner_states`. Unlike a state dict, it has a tied array once, and unsaved buffers."""
     targets = dict(module.named_parameters()) | dict(module.named_buffers())
     for name, array in arrays.items():

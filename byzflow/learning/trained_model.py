@@ -21,8 +21,8 @@ from byzflow.aggregation.state import as_checkpoint_error, read_state_file
 from byzflow.common import formats
 from byzflow.errors import CheckpointError, DataError, ModelError, NewerFormat, format_error
 from byzflow.learning.checkpoint_model import (
-    copy_learner_arrays,
     is_checkpoint,
+    load_learner_states,
     load_named_arrays,
     read_named_arrays,
     select_learner_states,
@@ -81,8 +81,8 @@ class TrainedModel:
     def description(self) -> Description:
         """The meaning of the inputs and outputs. Raises ModelError if the file has none."""
         raise ModelError(
-            "the model has no description of its data: train it with `byzflow run`, without an old checkpoint and "
-            "without data.reader, or call load_model(file, Net()).module on inputs that you prepare"
+            "the model has no description of its data: call load_model(file, Net()).module on inputs that you "
+            "prepare, or train it anew with `byzflow run`, without data.reader"
         )
 
     @property
@@ -227,20 +227,18 @@ def load_model(
             raise ModelError(f"{path} holds a model with code of its own: pass module=, or --model module:function")
         return TrainedModel(move_module(_NamedArrays(arrays), device), None)
     try:
-        loaded = build_layers(metadata[LAYERS]) if module is None else module
-        if states:
-            arrays = split_learner_states(states, loaded)
         if module is None:
-            loaded.load_state_dict(arrays, assign=True)
+            module = build_layers(metadata[LAYERS])
+            module.load_state_dict(split_learner_states(states, module) if states else arrays, assign=True)
         elif states:
-            copy_learner_arrays(arrays, module)
+            load_learner_states(states, module)
         elif description is not None:
             module.load_state_dict(arrays)
         else:
             load_named_arrays(arrays, module)
     except (ModelError, RuntimeError) as error:
         raise ModelError(f"{path} does not fit the model: {' '.join(str(error).split()):.300}") from None
-    model = TrainedModel(move_module(loaded, device), description)
+    model = TrainedModel(move_module(module, device), description)
     model._decimal = metadata.get(DECIMAL, "")
     if model._decimal not in ("", ".", ","):
         raise ModelError(f'{path}: {DECIMAL} must be "." or ",", got {model._decimal!r:.40}: copy the file again')

@@ -12,7 +12,7 @@ from torch import nn
 import byzflow
 from byzflow.federation import HonestNode, Rounds
 from byzflow.testing import check_operator
-from byzflow_lightning import AttackedDDP, VirtualWorkers
+from byzflow_lightning import AttackedDDP, GossipTraining, VirtualWorkers
 from tests.federation.loop_peers import WAIT_S, run_sites
 from tests.flower.federation import make_reply
 from tests.lightning.flower_clients import (
@@ -119,7 +119,8 @@ def run_peers(attack):
     def run_site(peers, index):
         model, models = nn.Linear(1, 1, bias=False), [0.0]
         nn.init.zeros_(model.weight)
-        with byzflow.AttackedPeer(model, peers, index, attack, attackers=[2], aggregator="mean", timeout=WAIT_S) as peer:
+        options = {"attackers": [2], "aggregator": "mean", "timeout": WAIT_S}
+        with byzflow.AttackedPeer(model, peers, index, attack, **options) as peer:
             for _ in range(ROUNDS):
                 model.weight.data += 1
                 peer.mix()
@@ -144,15 +145,43 @@ class Slope(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), 1.0)
 
 
-def run_trainer(attack, is_virtual):
+class Unfreezing(Slope):
+    def __init__(self):
+        super().__init__()
+        self.frozen = nn.Parameter(torch.zeros(1), requires_grad=False)
+
+    def on_train_batch_start(self, batch, index):
+        self.frozen.requires_grad_(index > 0)
+
+
+class Overflowing(Slope):
+    def training_step(self, batch, index):
+        return -self.w.sum() * (torch.inf if index == 1 else 1)
+
+
+def run_trainer(attack, is_virtual, module=Slope):
     options = {"accelerator": "cpu", "logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
     if is_virtual:
-        options["callbacks"] = [VirtualWorkers(4, 1, attack=attack, aggregator="mean", worker_momentum=0.0)]
+        options["callbacks"] = [VirtualWorkers(4, 1, attack=attack, aggregator="mean", momentum=0.0)]
     else:
         options |= {"callbacks": [AttackedDDP(attack, ranks=[1])], "strategy": "ddp_fork", "devices": 2}
     trainer = pl.Trainer(max_steps=ROUNDS, **options)
-    trainer.fit(Slope(), torch.utils.data.DataLoader(torch.zeros(64, 1), 4))
+    trainer.fit(module(), torch.utils.data.DataLoader(torch.zeros(64, 1), 4))
     return list_strikes([0.0, *(trainer.callback_metrics[f"after {step}"] for step in range(ROUNDS))])
+
+
+def run_gossip_training(attack):
+    """The vectors are models, so the strikes show in their ratio."""
+    models = []
+
+    class Recorded(Slope):
+        def on_train_batch_start(self, batch, index):
+            models.append(self.w.item())
+
+    loader = torch.utils.data.DataLoader(torch.zeros(64, 1), 4)
+    attackers = [byzflow.AttackNode(attack)]
+    GossipTraining(Recorded(), [loader], "complete", "mean", f=0, attackers=attackers).train(ROUNDS + 1)
+    return [round for round in range(ROUNDS) if models[round + 1] > STRENGTH / 100 * (models[round] + 1)]
 
 
 @pytest.mark.medium
@@ -169,6 +198,8 @@ def run_trainer(attack, is_virtual):
         pytest.param(run_federation, id="federation"),
         pytest.param(run_peers, id="peers"),
         pytest.param(partial(run_trainer, is_virtual=True), id="virtual workers"),
+        pytest.param(partial(run_trainer, is_virtual=True, module=Overflowing), id="virtual workers that overflow"),
+        pytest.param(run_gossip_training, id="gossip training"),
         pytest.param(partial(run_trainer, is_virtual=False), id="ddp", marks=pytest.mark.slow),
     ],
 )

@@ -2,19 +2,22 @@
 
 from pathlib import Path
 
+import lightning.pytorch as pl
 import pytest
 import torch
 from safetensors.torch import load_file
 from torch import nn
 
 import byzflow
-from byzflow.aggregation.state import save_state
+from byzflow.aggregation.state import read_state_file, save_state
 from byzflow.config import config, schemas
 from byzflow.errors import ModelError
 from byzflow.federation import Checkpoint, Rounds
 from byzflow.learning import load_model
+from byzflow_lightning import GossipTraining
 from tests.flower.federation import make_reply
 from tests.lightning.flower_clients import ArrayRecord, ClientApp, FedAvg, LocalGrid, Robust
+from tests.released.releases import FOLDER, LATEST_RELEASE, RELEASES
 
 pytestmark = pytest.mark.medium
 
@@ -55,7 +58,7 @@ def test_a_flower_run_gives_its_last_and_its_kept_models(tmp_path):
         model.module(torch.zeros(1, 4))
     with pytest.raises(ModelError, match="no description"):
         model.predict(torch.zeros(1, 4))
-    with pytest.raises(ModelError, match="does not fit.*size mismatch"):
+    with pytest.raises(ModelError, match=r"does not fit.*size mismatch"):
         load_model(kept, make_net(width=5))
 
 
@@ -87,8 +90,58 @@ def test_a_federation_gives_the_model_of_its_model_file(graph, buffers, fraction
         assert_equal(load_model(file, make_net(1)).module.state_dict(), load_file(checkpoint.model))
     with pytest.raises(ModelError, match="pass module="):
         load_model(checkpoint.file)
-    with pytest.raises(ModelError, match="does not fit.*numbers"):
+    with pytest.raises(ModelError, match=r"does not fit.*numbers"):
         load_model(checkpoint.file, make_net(width=5))
+
+
+class Classifier(pl.LightningModule):
+    def __init__(self, seed=0, width=3):
+        super().__init__()
+        self.net = make_net(seed, width)
+
+    def training_step(self, batch, index):
+        return nn.functional.cross_entropy(self.net(batch[0]), batch[1])
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters())
+
+
+def test_peers_with_trainers_give_the_model_of_their_model_file(tmp_path):
+    data = [(x, (x[:, 0] > 0).long()) for x in torch.randn(4, 16, 4)]
+    checkpoint = Checkpoint(tmp_path, model=tmp_path / "model.safetensors")
+    attackers = [byzflow.AttackNode("sign_flip")]
+    GossipTraining(Classifier(), data, "complete", "median", f=1, attackers=attackers, checkpoint=checkpoint).train(2)
+    assert_equal(load_model(checkpoint.file, Classifier(1)).module.state_dict(), load_file(checkpoint.model))
+    with pytest.raises(ModelError, match=r"does not fit.*size mismatch"):
+        load_model(checkpoint.file, Classifier(width=5))
+
+
+def flatten(module):
+    return nn.utils.parameters_to_vector(module.parameters()).detach()
+
+
+@pytest.mark.parametrize(
+    "release", [pytest.param(name, marks=() if name == LATEST_RELEASE else pytest.mark.slow) for name in RELEASES]
+)
+def test_each_checkpoint_and_kept_round_of_a_release_gives_its_model(release):
+    patterns = "flower.safetensors", "federation.safetensors", "*.kept/*.safetensors"
+    files = [file for pattern in patterns for file in (FOLDER / release).rglob(pattern)]
+    assert files
+    for file in files:
+        saved = read_state_file(file)
+        if "model" in saved:
+            expected = {name: torch.as_tensor(array) for name, array in saved["model"].items()}
+            assert_equal(load_model(file).module.state_dict(), expected)
+            continue
+        states = [saved, saved.get("server"), saved.get("state"), *saved.get("nodes", {}).values()]
+        vectors = [state["vector"] for state in states if state and "vector" in state]
+        if not vectors:  # peers with Trainers
+            assert load_model(file, nn.ParameterDict({"w": torch.full((1,), 9.0)})).module["w"] < 0
+        elif "layers" in saved.get("metadata", {}):
+            assert any(map(flatten(load_model(file).module).equal, vectors)), file
+        else:
+            module = nn.ParameterList([torch.zeros_like(vectors[0])])
+            assert any(map(flatten(load_model(file, module).module).equal, vectors)), file
 
 
 def test_the_checkpoint_of_a_config_predicts(tmp_path, monkeypatch):
@@ -99,7 +152,9 @@ def test_the_checkpoint_of_a_config_predicts(tmp_path, monkeypatch):
     Path("run.toml").write_text("\n".join(keys))
     settings = config.load("run.toml")
     schemas.find_schema(settings)(settings).train(rounds=2)
-    scores = [load_model(file).compute_scores({"age": 75}) for file in ("run/federation.safetensors", "model.safetensors")]
+    scores = [
+        load_model(file).compute_scores({"age": 75}) for file in ("run/federation.safetensors", "model.safetensors")
+    ]
     assert torch.equal(*scores)
 
 

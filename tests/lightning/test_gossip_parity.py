@@ -17,12 +17,12 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, DistributedSampler
 
 from byzflow import AttackNode, LearnerNode
+from byzflow.common.state_tree import decode_state_tree, encode_state_tree
 from byzflow.errors import CheckpointError, FederationError, ModelError, SpecError
 from byzflow.federation import Checkpoint, Supervision
 from byzflow.learning.randomness import seed_global_rngs
 from byzflow.learning.trainer_needs import list_trainer_needs
 from byzflow_lightning import GossipTraining
-from byzflow_lightning.gossip.simulation.state_tree import decode_state_tree, encode_state_tree
 from byzflow_lightning.gossip.simulation.training import Peer
 from tests.lightning.model import CLASSES, FEATURES, make_blobs
 from tests.lightning.small_models import PACKAGES, make_loader, make_module, silence_lightning

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.aggregation.attack_extras import AttackInputs
+from byzflow.aggregation.attack_extras import AttackInputs, follows_clock
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.sender_history import HISTORY, declares_history
 from byzflow.common.numerics import is_finite
@@ -107,10 +107,19 @@ class AttackStep:
         try:
             rows, next_state = run_attack(attack, honest, inputs, state)
         except (NonFiniteRows, NotEnoughSenders):
+            if follows_clock(attack):
+                state["round"] = state.get("round", 0) + 1
             return self.f * [{name: torch.full_like(tensor, torch.nan) for name, tensor in honest[0].items()}]
         state.update(next_state)
         self._remembers_center = "center" in next_state
         return rows
+
+    def forget_vectors(self, aggregator_state: dict[str, Any]) -> None:
+        """Drop the state that does not fit new parameters. The attack keeps the number of the step."""
+        round = self.state.get("attack", {}).get("round", 0)
+        self.state = {"aggregator": aggregator_state}
+        if self.attack is not None and follows_clock(self.attack):
+            self.state["attack"] = {"round": round}
 
     def state_dict(self, zero: Row) -> dict[str, Any]:
         """Return the state as tensors, lists and numbers, with `zero` in place of vectors that do not exist yet."""

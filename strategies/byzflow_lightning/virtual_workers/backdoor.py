@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.common.old_pickles import set_attributes
+from byzflow.common.attributes import set_attributes
 from byzflow.errors import SpecError
 from byzflow.operators import Attack
 from byzflow.poisoning import PoisoningAttack

@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from byzflow.aggregation.state import hash_tensors
 from byzflow.common.numerics import is_finite
+from byzflow.common.state_tree import decode_state_tree, encode_state_tree
 from byzflow.errors import DataError, ModelError, SpecError, format_error
 from byzflow.federation.nodes import LearnerNode
 from byzflow.learning.learner import Learner
@@ -21,7 +22,6 @@ from byzflow.learning.model_vector import check_finite
 from byzflow_lightning import internals
 from byzflow_lightning.flower.silent_trainers import TrainerFactory, discard_output, silence
 from byzflow_lightning.gossip.simulation.paused_fit import PausedFit, find_loader_generators, is_datamodule
-from byzflow_lightning.gossip.simulation.state_tree import decode_state_tree, encode_state_tree
 from byzflow_lightning.virtual_workers.worker_step import preserve_training_modes
 
 PAIR_BATCH_SIZE = 64
