@@ -237,7 +237,7 @@ def test_a_covert_attack_does_harm_without_being_reported(case):
 def test_an_attack_below_the_gain_is_dropped_less_often_than_its_full_push():
     def count_drops(case):
         weights = []
-        run_cell(task, "validated_mean", case, True, lambda _, outcome: weights.append(outcome.weights[attacker]))
+        run_cell(task, "vetted_mean", case, True, lambda _, outcome: weights.append(outcome.weights[attacker]))
         return weights.count(0)
 
     task = replace(TASK, rounds=20)

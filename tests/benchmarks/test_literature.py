@@ -25,7 +25,6 @@ from byzflow.benchmark.drawn.tasks import draw_task, draw_tasks
 from tests.tiers import weekly_case
 
 MOMENTUM_TASK, SAMPLING_TASK, RARE_POSITIVES_TASK, SCANNER_TASK, OWN_CLASSES_TASK = draw_tasks("literature", 3)
-RELEASED_RULE = "validated_mean(readmission=0.5, memory=true, harm_tolerance=0.3)"
 
 
 def run_and_collect_observations(task, rule, case, validation=False, rounds=2):
@@ -56,7 +55,7 @@ def test_free_sampling_varies_the_attackers_of_a_round():
 
 
 def test_rare_positives_are_scored_by_the_auc_and_validated_by_the_unweighted_loss():
-    ((receiver, _),) = run_and_collect_observations(RARE_POSITIVES_TASK, RELEASED_RULE, NO_ATTACK, True, rounds=1)
+    ((receiver, _),) = run_and_collect_observations(RARE_POSITIVES_TASK, "vetted_mean", NO_ATTACK, True, rounds=1)
     clients = receiver.clients
     model = receiver.start + receiver.vectors[0]
 
@@ -127,7 +126,7 @@ def test_without_f_the_asked_clients_set_it_and_dropouts_do_not():
     "task", [weekly_case(SCANNER_TASK), draw_task(2027, 0)]
 )  # in the second, the validation loss overflows
 def test_one_client_too_many_destroys_the_model(task):
-    assert run_cell(task, RELEASED_RULE, ONE_TOO_MANY, True).score < 30
+    assert run_cell(task, "vetted_mean", ONE_TOO_MANY, True).score < 30
 
 
 @pytest.mark.weekly
@@ -139,13 +138,6 @@ def test_poisoned_fl_destroys_the_mean_of_a_long_run():
         < 90
         < run_cell(SAMPLING_TASK, "mean", ORACLE).score
     )
-
-
-@pytest.mark.weekly
-@pytest.mark.slow
-@pytest.mark.parametrize(("task", "case"), [(MOMENTUM_TASK, "noisy min_max"), (SAMPLING_TASK, "noisy poisoned_fl")])
-def test_a_published_attack_shows_the_gap_to_dnc(task, case):
-    assert run_cell(task, RELEASED_RULE, case, True).score < run_cell(task, "dnc", case).score - 3
 
 
 @pytest.mark.sweep(quick=2)

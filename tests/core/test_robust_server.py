@@ -240,15 +240,12 @@ def reverse_bias(updates, sender):
     return updates | {sender: updates[sender] | {"bias": -updates[sender]["bias"]}}
 
 
-@pytest.mark.sweep(quick=1)
-@pytest.mark.parametrize(("aggregator", "excluded"), [("auto", ["Lyon"]), ("validated_mean", [])])
-def test_validation_remembers_steady_small_harm(aggregator, excluded):
-    server = byzflow.RobustServer(aggregator, f=2, server_loss=compute_loss)
+def test_validation_remembers_steady_small_harm():
+    server = byzflow.RobustServer(f=2, server_loss=compute_loss)
     for round in range(10):
         outcome = server.aggregate(reverse_bias(draw_updates(round), "Lyon"))
-    assert list(outcome.excluded) == excluded
-    verdict = str(byzflow.make_verdict(server))
-    assert ("raised the validation loss" in verdict) == bool(excluded)
+    assert list(outcome.excluded) == ["Lyon"]
+    assert "raised the validation loss" in str(byzflow.make_verdict(server))
     assert not run_rounds(server, range(10, 25))[-1].excluded
 
 

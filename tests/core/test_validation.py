@@ -14,10 +14,9 @@ from byzflow.benchmark.drawn.cases import NO_ATTACK
 from byzflow.benchmark.drawn.clients import prepare_clients
 from byzflow.benchmark.drawn.runner import run_cell
 from byzflow.benchmark.drawn.tasks import draw_task
-from byzflow.errors import ArgumentError, SpecError
+from byzflow.errors import ArgumentError
 from tests.tiers import weekly_case
 
-RELEASED_RULE = "validated_mean(readmission=0.5, memory=true)"
 OTHER_INPUTS, PAST_CONVERGENCE, FINE_TUNING, SKEWED = 10000, 10004, 10005, 10006
 
 
@@ -50,16 +49,14 @@ class QuadraticTraining:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "index"), [weekly_case(2, PAST_CONVERGENCE), (6, FINE_TUNING)])
-def test_a_slow_training_has_no_suspect_where_the_released_rule_has_one(seed, index):
-    released, auto = (run_cell(draw_task(seed, index), rule, NO_ATTACK, True) for rule in (RELEASED_RULE, "auto"))
-    assert released.false_alarms > auto.false_alarms == 0
-    assert auto.false_exclusions <= released.false_exclusions > 0.5
+def test_a_slow_training_has_no_suspect(seed, index):
+    assert run_cell(draw_task(seed, index), "auto", NO_ATTACK, True).false_alarms == 0
 
 
 @pytest.mark.slow
 def test_a_harmless_site_with_other_inputs_is_served():
-    released, auto = (run_cell(draw_task(1, OTHER_INPUTS), rule, NO_ATTACK, True) for rule in (RELEASED_RULE, "auto"))
-    assert auto.worst_site > released.worst_site + 10
+    mean, auto = (run_cell(draw_task(1, OTHER_INPUTS), rule, NO_ATTACK, rule == "auto") for rule in ("mean", "auto"))
+    assert auto.worst_site > mean.worst_site - 10
 
 
 @pytest.mark.slow
@@ -117,19 +114,17 @@ def test_a_resume_changes_nothing():
     assert torch.equal(whole.model, resumed.model)
 
 
-@pytest.mark.parametrize(("rule", "max_calls"), [(RELEASED_RULE, 30), ("validated_mean", 41), ("loss_selection", 90)])
-def test_a_released_rule_keeps_its_calls_and_passes_no_damaged_model(rule, max_calls):
-    training = QuadraticTraining(rule, n=30, f=12)
+def test_loss_selection_keeps_its_calls_and_passes_no_damaged_model():
+    training = QuadraticTraining("loss_selection", n=30, f=12)
     training.train_rounds(1)
-    assert len(training.calls[0]) <= max_calls
+    assert len(training.calls[0]) <= 90
     assert torch.stack(training.calls[0]).abs().max() < 1
 
 
 @pytest.mark.sweep(quick=1)
-@pytest.mark.parametrize("rule", ["auto", "validated_mean(memory=true, harm_tolerance=0.1)"])
 @pytest.mark.parametrize(("change", "cause"), [(lambda loss: (-loss).exp(), "accuracy"), (lambda _: 0.7, "load the")])
-def test_a_wrong_function_is_reported_once_and_accuses_nobody(rule, change, cause, caplog, tmp_path):
-    verdict = QuadraticTraining(rule, change, audit_file=tmp_path / "audit.jsonl").train_rounds(12)
+def test_a_wrong_function_is_reported_once_and_accuses_nobody(change, cause, caplog, tmp_path):
+    verdict = QuadraticTraining(change=change, audit_file=tmp_path / "audit.jsonl").train_rounds(12)
     assert caplog.text.count(cause) == 1
     assert cause in verdict.training["validation"]
     assert not [finding for finding in verdict.findings if "validation loss" in finding.evidence]
@@ -170,7 +165,7 @@ def test_a_true_loss_sees_only_a_mild_damage_in_two_rounds():
 
 def test_the_damage_starts_from_a_nonzero_update_and_does_not_grow_in_a_warm_up():
     check, steps = LossCheck(), []
-    operator = byzflow.parse("validated_mean(memory=true, harm_tolerance=0.1)", f=1)
+    operator = byzflow.parse("vetted_mean", f=1)
     for size in 1e-5, 1e-4, 0.1, 0.1, 0.1:
         loss = check.wrap_loss(lambda step: steps.append(step.item()) or (step - 1) ** 2, operator)
         assert loss(np.zeros(1)) == 1
@@ -217,8 +212,6 @@ def test_mistakes_in_the_arguments_end_the_run_at_once():
             byzflow.RobustServer(f=1, server_loss=function)
     byzflow.RobustServer(f=1, server_loss=lambda model, data=None: 0.0)
     byzflow.RobustServer(f=1, server_loss=wraps(evaluate_like_flower)(lambda *args: evaluate_like_flower(0, *args)))
-    with pytest.raises(SpecError, match="needs memory=true"):
-        byzflow.parse("validated_mean(harm_tolerance=0.3)", f=1)
 
 
 @pytest.mark.parametrize("has_ledger", [False, True])

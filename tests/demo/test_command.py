@@ -73,7 +73,7 @@ def test_the_whole_demo_has_a_limit_and_the_verdict_of_the_validated_run(tmp_pat
 
 @pytest.mark.parametrize(
     ("aggregator", "f", "validates"),
-    [("auto + validation", 2, True), ("validated_mean", 2, True), ("auto", 2, False), ("auto + validation", 0, False)],
+    [("auto + validation", 2, True), ("vetted_mean", 2, True), ("auto", 2, False), ("auto + validation", 0, False)],
 )
 def test_validation_excludes_covert_attackers(aggregator: str, f: int, validates: bool, tmp_path: Path) -> None:
     arguments = ("--aggregator", aggregator, "--attack", "covert_push", "--f", str(f), "--rounds", "6")

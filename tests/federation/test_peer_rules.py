@@ -91,7 +91,7 @@ def test_each_aggregator_mixes_or_is_refused_before_any_connection(name):
         with pytest.raises(SpecError, match=REFUSALS[name]):
             GossipPeer(make_model(), make_addresses(5), 0, **options)
         return
-    if name in ("loss_selection", "validated_mean", "vetted_mean"):
+    if name in ("loss_selection", "vetted_mean"):
         options["validation_loss"] = lambda arrays: -arrays["1.bias"].sum()
     count = 5
     if name == "bulyan":  # it needs 4f + 3

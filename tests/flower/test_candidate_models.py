@@ -11,7 +11,7 @@ from byzflow.engine.array_passes import ArrayPasses
 from byzflow_flower import Robust
 from tests.flower.federation import make_grid, make_reply, to_numpy, to_record
 
-RULE = "validated_mean(memory=true)"
+RULE = "vetted_mean"
 SHAPES = {"matrix": (37, 29), "scalar": (), "empty": (0, 3), "long": (70_001,), "norm.running_mean": (3,)}
 
 

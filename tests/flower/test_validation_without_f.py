@@ -77,10 +77,9 @@ def test_a_resume_keeps_the_result_and_f(tmp_path):
 
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("declared_f", "f"), [(None, 3), (1, 1)])
-@pytest.mark.parametrize("rule", ["validated_mean(readmission=0.5, memory=true, harm_tolerance=0.3)", "vetted_mean"])
-def test_an_earlier_run_resumes_with_the_rule_and_the_f_of_the_new_call(rule, declared_f, f, tmp_path, monkeypatch):
+def test_an_earlier_run_resumes_with_the_rule_and_the_f_of_the_new_call(declared_f, f, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch_auto_rule(patch, "validated", rule)
+        patch_auto_rule(patch, "validated", "vetted_mean")
         train_until_interrupted(
             Robust(FedAvg(), "auto", f=1, server_loss=measure_target_distance, checkpoint=tmp_path), at=2
         )

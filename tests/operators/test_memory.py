@@ -47,5 +47,5 @@ def measure_extra_bytes(*names: str) -> dict[str, int]:
 @pytest.mark.parametrize("name", weekly_except(NAMES, TYPICAL))
 def test_extra_memory_is_at_most_a_tenth_of_the_rows(name: str) -> None:
     extra_bytes = measure_extra_bytes(*(TYPICAL if name in TYPICAL else OTHERS))
-    running_sums = 3 * D * 4 if name in ("loss_selection", "validated_mean", "vetted_mean") else 0  # for any n
+    running_sums = 3 * D * 4 if name in ("loss_selection", "vetted_mean") else 0  # for any n
     assert extra_bytes[name] <= N * D * 4 // 10 + running_sums + OVERHEAD_BYTES

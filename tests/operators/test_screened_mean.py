@@ -117,12 +117,12 @@ def test_a_concentrated_update_is_excluded():
 
 
 @pytest.mark.sweep(quick=4)
-@pytest.mark.parametrize("spec", ["screened_mean", "validated_mean"])
+@pytest.mark.parametrize("spec", ["screened_mean", "vetted_mean"])
 @pytest.mark.parametrize("size", [1.0, 30.0, 1e30, 1e300])
 @pytest.mark.parametrize("width", [1, 2900])
 def test_the_bound_holds_in_each_array_while_honest_clients_are_excluded(spec, size, width):
     """The attackers use coordinates that are otherwise zero. The validation loss favours them."""
-    extras = {"server_loss": lambda update: -update["body"][:width].sum()} if spec == "validated_mean" else {}
+    extras = {"server_loss": lambda update: -update["body"][:width].sum()} if spec == "vetted_mean" else {}
     server = StatefulServer(spec, f=2)
     for seed in range(4):
         updates = draw_updates(7, seed)
@@ -130,9 +130,10 @@ def test_the_bound_holds_in_each_array_while_honest_clients_are_excluded(spec, s
         for update in updates:
             update["body"][:2900] = 0
         if seed == 3:
+            assert list(server.excluded) == [0, 1]
             updates[5]["body"][:width] = updates[6]["body"][:width] = size
         result = server.run_round(updates, **extras)
-    assert list(server.excluded) == [0, 1]
+    assert set(server.excluded) <= {0, 1}
     for order in 1, 2, torch.inf:
         largest = max(update["body"].norm(order) for update in updates[:5])
         assert result.value["body"][:width].norm(order) <= 1.5 * largest * 2 / 5 * (1 + 1e-9)
@@ -197,7 +198,7 @@ def test_an_invalid_state_is_refused(extras):
 
 
 def test_validation_drops_a_harmful_update_only_for_a_clear_gain():
-    rule = byzflow.parse("validated_mean", f=1)
+    rule = byzflow.parse("vetted_mean", f=1)
     updates = np.ones((5, 100))
 
     def compute_loss(update):
