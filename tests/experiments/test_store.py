@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import sqlite3
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -43,7 +44,6 @@ ONE_ROUND, TWO_ROUNDS = Result([(1, "accuracy", 0.5)], 1.0), Result([(1, "accura
 
 @pytest.fixture(autouse=True)
 def zero_lock_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "RETRY_TIMEOUT_S", 0.0)
     monkeypatch.setattr(store, "BUSY_TIMEOUT_S", 0.0)
 
 
@@ -78,19 +78,27 @@ def test_a_lock_is_reported_with_the_next_step(sweep_file: Path) -> None:
 
 
 def test_a_lock_that_ends_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "RETRY_TIMEOUT_S", 300.0)
+    monkeypatch.setattr(store, "BUSY_TIMEOUT_S", 300.0)
     path, notes = tmp_path / "a.db", list[str]()
-    Store(path).add([("a", {}, ONE_ROUND)])
-    other = sqlite3.connect(path)
-    other.execute("BEGIN EXCLUSIVE")
+    with Store(path, notes.append) as run_store:
+        run_store.add([("a", {}, ONE_ROUND)])
+        other = sqlite3.connect(path, check_same_thread=False)
+        other.execute("BEGIN EXCLUSIVE")
+        unlock = threading.Timer(0.2, other.close)  # SQLite does not tell that it waits
+        unlock.start()
+        run_store.add([("b", {}, ONE_ROUND)])
+        unlock.join()
+        assert run_store.ids() == ["a", "b"]
+    assert not notes
 
-    def record_note_and_unlock(text: str) -> None:
-        notes.append(text)
-        other.close()
 
-    assert Store(path, record_note_and_unlock).read_results() == {"a": ONE_ROUND}
-    (note,) = notes
-    assert re.match(f"{re.escape(str(path))}:.*locked.* 300 seconds", note)
+def test_a_lock_that_stays_is_waited_for_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "BUSY_TIMEOUT_S", 0.01)
+    path = tmp_path / "a.db"
+    with Store(path, lambda note: None) as run_store, lock_database(path):
+        run_store.add([("a", {}, ONE_ROUND)])
+        assert run_store._db.execute("PRAGMA busy_timeout").fetchone() == (0,)
+    assert Store(path).ids() == ["a"]
 
 
 @pytest.mark.parametrize("fault", ["locked", "full"])
