@@ -1,7 +1,9 @@
 """One stateful, delayed attack strikes in the same rounds at each entry point."""
 
+import re
 from dataclasses import dataclass
 from functools import partial
+from inspect import getsource
 from typing import ClassVar
 
 import lightning.pytorch as pl
@@ -15,6 +17,7 @@ from byzflow.testing import check_operator
 from byzflow_lightning import AttackedDDP, GossipTraining, VirtualWorkers
 from tests.federation.loop_peers import WAIT_S, run_sites
 from tests.flower.federation import make_reply
+from tests.flower_home import CAN_FIND_PROCESSES, open_flower_home, run_flwr
 from tests.lightning.flower_clients import (
     ArrayRecord,
     ClientApp,
@@ -206,6 +209,64 @@ def run_gossip_training(attack):
 def test_a_delayed_attack_strikes_in_the_same_rounds(run):
     assert run(Sleeper(f=1)) == STRIKES
     assert run(Forgetful(f=1)) == STRIKES
+
+
+FLOWER_APP = """
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import FedAvg
+
+import byzflow
+from byzflow_flower import byzantine
+from byzflow_flower.mods import send
+
+{definitions}
+client, server = ClientApp(mods=[byzantine(send(Sleeper(f=1)), f=2)]), ServerApp()
+
+
+@client.train()
+def add_one(message, context):
+    arrays = ArrayRecord([message.content["arrays"]["0"].numpy() + 1])
+    return Message(RecordDict(dict(arrays=arrays, metrics=MetricRecord({{"num-examples": 1}}))), reply_to=message)
+
+
+@server.main()
+def main(grid, context):
+    strategy = FedAvg(fraction_evaluate=0.0, min_train_nodes=3, min_available_nodes=3)
+    show = lambda _, arrays: print("model:", arrays["0"].numpy().item(), flush=True)
+    strategy.start(grid, ArrayRecord([np.zeros(1)]), ROUNDS, evaluate_fn=show)
+"""
+FLOWER_PROJECT = """
+[project]
+name = "sleepers"
+version = "1.0.0"
+
+[tool.flwr.app]
+publisher = "byzflow"
+components = { serverapp = "sleepers:server", clientapp = "sleepers:client" }
+"""
+
+
+@pytest.mark.weekly
+@pytest.mark.slow
+@pytest.mark.skipif(not CAN_FIND_PROCESSES, reason="finds what Flower left running in /proc")
+def test_two_colluders_strike_together_under_flwr_run(tmp_path):
+    app = tmp_path / "sleepers"
+    app.mkdir()
+    definitions = [f"{DELAY = }", f"{ROUNDS = }", f"{STRENGTH = }", getsource(Forgetful), getsource(Sleeper)]
+    (app / "sleepers.py").write_text(FLOWER_APP.format(definitions="\n".join(definitions)))
+    (app / "pyproject.toml").write_text(FLOWER_PROJECT)
+    nodes = "--federation-config", "num-supernodes=3 client-resources-num-cpus=1"
+    with open_flower_home() as home:
+        log = run_flwr("run", ".", "local", "--stream", *nodes, home=home, app=app)
+    steps = torch.tensor([float(model) for model in re.findall(r"model: (\S+)", log)]).diff()
+    expected = [(2 * STRENGTH + 1) / 3 if round in STRIKES else 1 for round in range(ROUNDS)]
+    assert steps.tolist() == pytest.approx(expected, rel=1e-4), log
 
 
 SEEN_ROUNDS = []

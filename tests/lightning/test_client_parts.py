@@ -127,10 +127,10 @@ def test_statistics_that_get_lost_give_a_warning(names, buffers, warns, caplog):
     assert ("changes backbone.1.running_mean" in caplog.text) == warns
 
 
-@pytest.mark.parametrize("precision", ["32-true", "bf16-true"])
-def test_the_server_may_name_the_trained_arrays_of_a_whole_model(precision):
+@pytest.mark.parametrize(("precision", "deltas"), [("32-true", False), ("bf16-true", False), ("32-true", True)])
+def test_the_server_may_name_the_trained_arrays_of_a_whole_model(precision, deltas):
     start = FineTuned().state_dict()
-    grid = LocalGrid(dict.fromkeys([1, 2, 3], make_app(trainer={"precision": precision})))
+    grid = LocalGrid(dict.fromkeys([1, 2, 3], make_app(trainer={"precision": precision}, deltas=deltas)))
     strategy = Robust(FedAvg(fraction_evaluate=0.0), trained=("head.*",))
     end = strategy.start(grid, ArrayRecord(start), 1).arrays.to_torch_state_dict()
     assert not strategy.audit[0].rejected

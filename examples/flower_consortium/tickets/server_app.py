@@ -25,20 +25,21 @@ app = ServerApp()
 def main(grid: Grid, context: Context) -> None:
     run = context.run_config
     name, out = str(run["model"]), Path(str(run["out"])).absolute()
-    module, audit = Router(name), out / "audit.jsonl"
+    out.mkdir(parents=True, exist_ok=True)
+    module = Router(name)
+    audit = out / "audit.jsonl"
     adapters = collect_trained_arrays(module)
     print(f"The adapters and the head have {adapters.count_bytes()} bytes", flush=True)
 
     validation_loss = ValidationLoss(module, make_tickets(name, 32, seed=100))
-    fedavg = FedAvg(fraction_evaluate=0.0, min_train_nodes=6, min_available_nodes=6)
-    strategy = Robust(fedavg, server_loss=validation_loss, checkpoint=out, audit_file=audit)
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), server_loss=validation_loss, checkpoint=out, audit_file=audit)
     strategy.start(grid=grid, initial_arrays=adapters, num_rounds=int(run["num-server-rounds"]))
 
     for site in make_verdict(strategy).suspects:
-        page = out / f"site-{site}.html"
-        report = [sys.executable, "-m", "byzflow", "report", str(audit), "--site", str(site)]
+        page = out / f"{site.replace(' ', '-')}.html"
+        report = [sys.executable, "-m", "byzflow", "report", str(audit), "--site", site]
         page.write_bytes(subprocess.check_output(report))
-        print(f"The page for node {site} is {page}", flush=True)
+        print(f"The page for {site} is {page}", flush=True)
 
     trained = load_model(out / "flower.safetensors", module).module
     save_model(trained, str(out / "model.safetensors"))

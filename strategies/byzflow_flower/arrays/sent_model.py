@@ -25,7 +25,7 @@ from byzflow.common.name_lists import join_names
 from byzflow.errors import ModelError
 from byzflow.rows import Rows, Shifted
 from byzflow_flower.arrays.arithmetic import add_arrays, count_non_finite, subtract_arrays
-from byzflow_flower.arrays.npy import BadArray, encode_array, read_array, read_converted, read_dtype
+from byzflow_flower.arrays.npy import BadArray, encode_array, read_array, read_converted, read_dtype, read_numeric
 
 Arrays = Mapping[str, NDArray[Any]]
 
@@ -134,10 +134,18 @@ class SentModel:
         return arrays
 
     def _changes_untrained_weight(self, name: str, returned: Array) -> bool:
-        """BatchNorm changes its statistics in a frozen layer too."""
+        """BatchNorm changes its statistics in a frozen layer too. Zeros are the delta of an unchanged array."""
         sent = self.untrained[name]
-        is_buffer = np.dtype(sent.dtype).kind != "f" or any(fnmatchcase(name, pattern) for pattern in STATISTICS)
-        return not is_buffer and returned.data != sent.data
+        if returned.data == sent.data or any(fnmatchcase(name, pattern) for pattern in STATISTICS):
+            return False
+        try:
+            if read_dtype(sent).kind != "f":
+                return False
+            start = read_numeric(sent)
+            values = read_array(returned, start.shape, start.dtype)
+        except BadArray:
+            return True
+        return bool(values.any()) and not np.array_equal(values, start, equal_nan=True)
 
     def describe_non_finite_update(self, arrays: Arrays) -> str:
         """Return which array of a reply, or of its update, holds NaN or Inf, and how many; "" if none does."""
