@@ -68,6 +68,7 @@ class TrainedModel:
     Attributes
     ----------
     module : the `nn.Module`, in evaluation mode. It takes the result of `encode`.
+    description : the meaning of its inputs and outputs. Raises ModelError if the file has none.
     """
 
     _decimal = ""
@@ -79,10 +80,10 @@ class TrainedModel:
 
     @cached_property
     def description(self) -> Description:
-        """The meaning of the inputs and outputs. Raises ModelError if the file has none."""
+        """Raise ModelError: only a model without a description gets here."""
         raise ModelError(
             "the model has no description of its data: call load_model(file, Net()).module on inputs that you "
-            "prepare, or train it anew with `byzflow run`, without data.reader"
+            "prepare, or train it anew with `byzflow run`"
         )
 
     @property
