@@ -28,7 +28,7 @@ class LinkBackend(Backend):
         self._route: Route | None = None
         self._name = ""
 
-    # A subclass need not call `__init__`, and an old pickle lacks these two.
+    # A subclass need not call `__init__`.
     @cached_property
     def _room(self) -> asyncio.Semaphore:
         return asyncio.Semaphore(MAX_OPEN_REQUESTS)

@@ -6,7 +6,6 @@ They lie in a folder beside the newest checkpoint. Each is a second name of the 
 from __future__ import annotations
 
 import filecmp
-import json
 import os
 import re
 import shutil
@@ -23,6 +22,7 @@ from byzflow.common.output_files import link_or_copy, replace_file
 from byzflow.common.run_folder import open_scratch_folder
 from byzflow.common.system import sync_folder
 from byzflow.errors import CheckpointError, NotWritten
+from byzflow.upgrade.servers import infer_trained_more
 from byzflow.verdicts.suspect_history import SuspectHistory
 
 # A rollback so loses at most a quarter more rounds than it must.
@@ -57,7 +57,7 @@ def make_notes(
 
 
 def read_suspect_history(saved: Mapping[str, Any]) -> SuspectHistory | None:
-    """Return the history in the notes of a checkpoint; None if it has none, as in version 0.4."""
+    """Return the history in the notes of a checkpoint; None if it has none."""
     text = saved.get(NOTES, {}).get(SUSPECT_HISTORY)
     return None if text is None else SuspectHistory.from_json(text)
 
@@ -201,18 +201,4 @@ def _has_trained_more(other: Mapping[str, Any], own: Mapping[str, Any]) -> bool:
     """Compare two checkpoints of one run by their content. A copy of a folder has other file times."""
     if DISCARDED in other and DISCARDED in own:
         return _count_trained_rounds(other) > _count_trained_rounds(own)
-    # Version 0.4 counted no discarded rounds.
-    other_releases = _count_releases(other)
-    if other_releases:
-        return other_releases > _count_releases(own)
-    if NOTES not in other or NOTES not in own:  # only a later start can have turned keep_checkpoints off
-        return NOTES in own
-    if ABANDONED in own:  # it has not trained since the rollback, and has the time of its kept round
-        return False
-    return bool(other[NOTES]["time"] > own[NOTES]["time"])
-
-
-def _count_releases(saved: Mapping[str, Any]) -> int:
-    """Return the number of noisy models that Flower's own accountant has counted; 0 with another one."""
-    compositions = json.loads(saved.get(ACCOUNTANT) or "{}").get("compositions", ())
-    return sum(int(composition["count"]) for composition in compositions)
+    return infer_trained_more(other, own)

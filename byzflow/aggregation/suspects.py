@@ -25,11 +25,11 @@ from byzflow.aggregation.changes import EXTREME_STRENGTH, MIN_SHARE_OF_FIRST_LOS
 from byzflow.aggregation.comparison import TINY, Comparison, Floats, compare_updates
 from byzflow.engine.declared_state import Exclusion, LossReport, read_evidence
 from byzflow.rows import MAX_MAGNITUDE
+from byzflow.upgrade.servers import infer_has_trained
 from byzflow.verdicts.evidence import (
     DISAGREES,
     PAUSED,
     PREVALENCE,
-    SENTENCES,
     STRONG,
     WEAK,
     Evidence,
@@ -205,7 +205,7 @@ def judge_updates(
         claims = sizes, losses, exclusions, checksums, trusted, validation, ratings, models
         return notes | judge_updates(sample[is_active], senders, before, *claims)
     common = before.get(ALL_SENDERS, {})
-    states = [NEW_SENDER | before.get(node, {}) for node in senders]  # version 0.3 stored fewer keys
+    states = [NEW_SENDER | before.get(node, {}) for node in senders]
     comparison = compare_updates(sample, common.get("progress"), [not state["is_suspect"] for state in states])
     if comparison is None:
         return {}
@@ -266,8 +266,7 @@ def judge_updates(
 
 
 def _has_trained(state: Mapping[str, Any]) -> bool:
-    has_other_evidence = state.get("evidence") != SENTENCES[Source.ZERO]  # version 0.13 stored no more than that
-    return bool(state.get("has trained", state.get("rounds") and has_other_evidence))
+    return bool(state["has trained"]) if "has trained" in state else infer_has_trained(state)
 
 
 def _note_pause(before: Mapping[str, Any], is_trusted: bool) -> changes.SenderState:

@@ -31,30 +31,7 @@ def make_setstate(renamed: Mapping[str, str] | None = None, **added: Any) -> Cal
     return set_state
 
 
-def convert_learner_state(state: dict[str, Any], classification: object) -> dict[str, Any]:
-    """Version 0.1 had no task, and kept less about the model."""
-    if "task" in state:
-        return state
-    trainable = state["model"].trainable
-    added = {"task": classification, "device": trainable.device, "last_batch": None, "_uses_rng": state["_draws"]}
-    added["_trained_parameters"] = [tensor for tensor in state["module"].parameters() if tensor.requires_grad]
-    added["_frozen"] = None if bool(trainable.all()) else ~trainable
-    return added | state
-
-
 def convert_round_state(state: dict[str, Any], filter_reason: str) -> dict[str, Any]:
     """Up to version 0.12, only the reason of an exclusion showed that a filter had dropped the update."""
     filtered = [name for name, reason in state.get("exclusions", {}).items() if filter_reason in reason]
     return {"filtered": filtered} | state
-
-
-def convert_history(history: list[Any]) -> None:
-    """In version 0.1, a history held its list."""
-    history.extend(vars(history).pop("rounds", ()))
-
-
-def convert_peer(attributes: dict[str, Any], options_class: type, log_class: type) -> None:
-    """In version 0.12, a `GossipPeer` kept its f and its reports itself."""
-    if "_history" in attributes:
-        attributes["_options"] = options_class(f=attributes["_f"])
-        attributes["_log"] = log_class(reports=[vars(report) for report in attributes["_history"]])

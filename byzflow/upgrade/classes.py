@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from byzflow.upgrade.states import REMOVED, Converter
+from byzflow.upgrade import audits, objects
+from byzflow.upgrade.states import REMOVED, Converter, make_converter
 
 MODULES = {
     "byzflow.actors.hub": "byzflow.transport.hub",
@@ -39,17 +40,8 @@ MODULES = {
     "byzflow.participation": "byzflow.aggregation.participation",
     "byzflow.peers.common_numbers": "byzflow.aggregation.common_numbers",
     "byzflow.registry": "byzflow.registry.plugins",
-    "byzflow_aggregators.array_limits": "byzflow_aggregators.auto.array_limits",
-    "byzflow_aggregators.drift": "byzflow_aggregators.auto.drift",
-    "byzflow_aggregators.exclusion": "byzflow_aggregators.auto.exclusion",
-    "byzflow_aggregators.groups": "byzflow_aggregators.auto.groups",
-    "byzflow_aggregators.harm_scores": "byzflow_aggregators.auto.harm_scores",
     "byzflow_aggregators.monitored_mean": "byzflow_aggregators.auto.monitored_mean",
-    "byzflow_aggregators.sampled_rounds": "byzflow_aggregators.auto.sampled_rounds",
     "byzflow_aggregators.screened_mean": "byzflow_aggregators.auto.screened_mean",
-    "byzflow_aggregators.states": "byzflow_aggregators.auto.states",
-    "byzflow_aggregators.stretch": "byzflow_aggregators.auto.stretch",
-    "byzflow_aggregators.validation": "byzflow_aggregators.auto.validation",
     "byzflow_aggregators.vetted_mean": "byzflow_aggregators.auto.vetted_mean",
 }
 CLASSES = {
@@ -58,8 +50,12 @@ CLASSES = {
     "byzflow.aggregation.clipping_warnings.ClippingWarnings": REMOVED,
     "byzflow.aggregation.concentration.ConcentrationMonitor": REMOVED,
     "byzflow.aggregation.participation.DisagreementMonitor": REMOVED,
+    "byzflow.common.old_pickles.RemovedPart": REMOVED,
     "byzflow.engine.report.Aggregation": "byzflow.engine.result.Aggregation",
     "byzflow.engine.screening.Decision": REMOVED,
+    "byzflow.errors.GraphCycle": "byzflow.errors.GraphError",
+    "byzflow.errors.KeyFault": "byzflow.errors.ActorError",
+    "byzflow.errors.UnknownDependency": "byzflow.errors.GraphError",
     "byzflow.federation.adversary.Adversary": "byzflow.federation.rounds.adversary.Adversary",
     "byzflow.federation.batches.LoaderBatches": "byzflow.learning.batches._LoaderBatches",
     "byzflow.federation.batches.TensorBatches": "byzflow.learning.batches.TensorBatches",
@@ -80,9 +76,7 @@ CLASSES = {
     "byzflow.federation.optimizer.OptimizerStep": "byzflow.learning.optimizer.OptimizerStep",
     "byzflow.federation.schema.Array": "byzflow.learning.model_vector.Array",
     "byzflow.federation.schema.Schema": REMOVED,
-    "byzflow.federation.sinks.CsvFile": "byzflow.federation.round_report.RoundFile",
-    "byzflow.federation.sinks.JsonLines": "byzflow.federation.round_report.RoundFile",
-    "byzflow.federation.sinks.LogMetrics": "byzflow_compat.previous.LogMetrics",
+    "byzflow.federation.sinks.LogMetrics": "byzflow.upgrade.objects.LogMetrics",
     "byzflow.federation.sinks.Monitor": "byzflow_compat.red.monitor.Monitor",
     "byzflow.federation.vector.ModelVector": "byzflow.learning.model_vector.ModelVector",
     "byzflow.federation.vector._Place": "byzflow.learning.model_vector._ViewLocation",
@@ -110,5 +104,26 @@ CLASSES = {
     "byzflow.robustness.Theory": "byzflow.aggregation.theory.Theory",
     "byzflow.verdicts.rounds.RoundLog": "byzflow.verdicts.round_log.RoundLog",
     "byzflow.worst_case.Found": "byzflow.aggregation.kappa_search.KappaSearchResult",
+    "byzflow_compat.previous.LogMetrics": "byzflow.upgrade.objects.LogMetrics",
 }
-CONVERTERS: dict[str, Converter] = {}
+CONVERTERS: dict[str, Converter] = {
+    **audits.CONVERTERS,
+    "byzflow.actors.mailbox.Mailbox": objects.convert_mailbox,
+    "byzflow.actors.mailbox.Message": make_converter({"message_type": "type", "payload": "value"}),
+    "byzflow.aggregation.theory.Theory": make_converter({"spec": "aggregator"}),
+    "byzflow.federation.nodes.AttackNode": make_converter(
+        {"_against": "_aggregator", "_step": "_step_method", "_lies": "_attack_calls"}, _aggregator=""
+    ),
+    "byzflow.federation.nodes.LearnerNode": make_converter(
+        validation=None, aim=None, site_test=None, together=None, _worker_momentum=0.0, _min_site_rows=1
+    ),
+    "byzflow.federation.round_report.history.History": objects.convert_history,
+    "byzflow.federation.runtime.members.VirtualNode": make_converter({"_making": "_build_lock"}),
+    "byzflow.graph.builder.GraphBuilder": make_converter(_names=set, _last_numbers=dict),  # it had no nodes
+    "byzflow.learning.learner.Learner": objects.convert_learner,
+    "byzflow.learning.model_vector.ModelVector": objects.convert_model_vector,
+    "byzflow.peers.gossip_peer.GossipPeer": objects.convert_peer,
+    "byzflow.server.RobustServer": objects.convert_server,
+    "byzflow.topology.varying.Varying": make_converter({"_drawn": "_cache"}),
+    "byzflow_compat.byzpy.applications.OperatorExecutor": make_converter(node_name="result"),
+}

@@ -87,6 +87,7 @@ def test_nothing_unpickles_but_the_processes_of_one_owner() -> None:
         code = file.read_text()
         assert not find_unpicklers(code) or file in (
             OBJECT_TRANSPORT_FILE,
+            CORE / "upgrade" / "unpickler.py",  # for a file that the user passes
             IMAGE_READER_FILE,
             CLIENT_POOL_FILE,
             LOSS_POOL_FILE,

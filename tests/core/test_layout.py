@@ -18,7 +18,7 @@ LAYER_ORDERS = {
     "config experiments benchmark places testing cli __main__",
     "byzflow.federation": "site_metrics attack_inputs nodes poisoning_node rounds round_report clusters "
     "programs runtime",
-    "byzflow_flower": "deprecated internals arrays audit robust mods grids digits",
+    "byzflow_flower": "internals arrays audit robust mods grids digits",
     "byzflow_lightning": "deprecated old_pickles internals reducer packages batches",
 }
 CORE_FRAMEWORKS = {"flwr", "lightning", "pytorch_lightning"}

@@ -58,7 +58,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow.federation.processes.process_roles": {"_examples"},
     "byzflow.federation.setup": {"_examples"},
     "byzflow.learning.readers.dispatch": {"_delta_log"},  # a folder of Delta Lake
-    "byzflow.aggregation.attack_extras": {"_is_mirrored_on_updates"},  # of Attack
+    "byzflow.aggregation.attack_extras": {"_is_mirrored_on_updates", "_round_is_counter"},  # of Attack
     "byzflow.engine.stack": {"_stacked_state"},  # of ScreenedMixing
     "byzflow_gossip.screened_gossip": {"_list_sizes", "_sample", "_weigh_models"},  # of Neighbourhood, ClampedGossip
     "byzflow_gossip.adaptive_gossip": {"_get_passes", "_sample", "_screen_models"},  # and of its base class
@@ -82,7 +82,6 @@ OWN_PRIVATE_NAMES = {
     "byzflow_lightning.ddp.metrics": {"_epoch_end"},  # the end of the names of hooks
     "byzflow_lightning.watch.rank_watch": {"_parameters"},  # its own, which a copy leaves out
     "byzflow_lightning.reducer.robust_reducer": {"_aggregate_in"},  # a key of its pickles
-    "byzflow.peers.gossip_peer": {"_history"},  # a key of its pickles
     "byzflow.peers.attacked_peer": {"_runner"},  # of its ServerMixer
     "byzflow_lightning.attacks.buckets": {"_wrap_reduction"},  # of RobustReducer
     "byzflow_lightning.attacks.ddp": {"_failures"},  # of the robust strategy
@@ -95,33 +94,6 @@ OWN_PRIVATE_NAMES = {
     "byzflow_lightning.reducer.faults.fault_log": {"_excuses", "_padded_rejections", "_padded_steps"},
     "byzflow_lightning.reducer.faults.reduction_monitor": {"_excuses"},
 }  # fmt: skip
-OLD_PICKLE_NAMES = {
-    "byzflow.actors.mailbox": {"_each", "_kept", "_taken"},
-    "byzflow.common.renamed": {
-        "_LegacyAdapter",
-        "_LoaderBatches",
-        "_PeerRunner",
-        "_Place",
-        "_Translated",
-        "_ViewLocation",
-    },
-    "byzflow.federation.nodes": {"_against", "_lies", "_step"},
-    "byzflow.federation.runtime.members": {"_making"},
-    "byzflow.common.old_pickles": {"_draws", "_f", "_frozen", "_history", "_log", "_options", "_trained_parameters"}
-    | {"_uses_rng"},
-    "byzflow.learning.model_vector": {"_places"},
-    "byzflow.topology.varying": {"_drawn"},
-    "byzflow.aggregation.pickles": {"_loss_check", "_monitor", "_own_state", "_standings"},
-    "byzflow_flower.robust.pickles": {"_changes", "_kept_reports", "_model", "_noise", "_participants", "_repeats"}
-    | {"_strategy"},
-    "byzflow_flower.robust.old_pickles": {"_audits", "_checkpoint", "_evidence", "_exclude_after", "_file", "_model"}
-    | {"_noise", "_reply_validator", "_round_aggregator", "_round_nodes", "_rounds", "_run", "_server_update"}
-    | {"_trail", "_uses_flower_loop", "_wrapped"},
-    "byzflow.aggregation.old_pickles": {"_given_f", "_policy", "_spec", "_auto_rule", "_round_pool"}
-    | {"_repeats", "_rounds", "_rule", "_runner", "_server_loss"},
-    "byzflow_lightning.old_pickles": {"_audits", "_record", "_auto", "_deferred", "_guard", "_replay_log", "_rule"}
-    | {"_should_audit", "_trigger"},
-}
 
 
 def is_private(name):
@@ -160,12 +132,7 @@ def find_foreign_names(sources, modules):
     foreign = {}
     for module in modules:
         defined, on_self, elsewhere = parse_private_names(sources[module])
-        known = (
-            (defined - listed)
-            | STDLIB_PRIVATE_NAMES
-            | OWN_PRIVATE_NAMES.get(module, set())
-            | OLD_PICKLE_NAMES.get(module, set())
-        )
+        known = (defined - listed) | STDLIB_PRIVATE_NAMES | OWN_PRIVATE_NAMES.get(module, set())
         if names := (on_self - own_names) | (elsewhere - known):
             foreign[module] = names
     return foreign
@@ -182,7 +149,8 @@ def list_private_name_entries(internals_module):
 @pytest.mark.timeout(300)  # it parses the whole source, also for the tests after it
 def test_no_other_file_uses_a_private_name_of_a_library():
     sources = read_sources()
-    assert find_foreign_names(sources, sources.keys() - set(INTERNALS_MODULES)) == {}
+    upgrades = {module for module in sources if re.search("upgrade|old_pickles|renamed", module)}  # they name old parts
+    assert find_foreign_names(sources, sources.keys() - set(INTERNALS_MODULES) - upgrades) == {}
 
 
 @pytest.mark.parametrize(

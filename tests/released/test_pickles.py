@@ -1,4 +1,7 @@
-"""Each class that a release let users hold opens from its pickle, and then works."""
+"""`byzflow.upgrade.load` opens the pickles of each release, and they work.
+
+Plain `pickle.load` opens those of 0.15 and later. It opens an older one whole, or refuses it at once.
+"""
 
 from __future__ import annotations
 
@@ -8,24 +11,25 @@ import dataclasses
 import io
 import json
 import pickle
+import re
 import sys
 import warnings
-from functools import cache
-from pkgutil import resolve_name
+from functools import cache, partial
 
 import pytest
+import torch
 
 import byzflow
 from byzflow.actors.process import ProcessBackend
-from byzflow.common.renamed import PICKLED_CLASSES
 from byzflow.errors import UnknownOperator
-from byzflow.federation import Supervision
+from byzflow.upgrade.states import list_converters, restore_state
 from byzflow_flower.robust.strategy import get_run
+from byzflow_lightning import RobustReducer
 from tests.released.releases import FOLDER, RELEASES, import_program
 
 ACCEPTED = {
     "they hold a socket, a thread, a lock or an open file, which pickle refuses": (
-        "TcpNetwork _Line SocketLink Hub Host ExecutionSession RoundFile CsvFile"
+        "TcpNetwork _Connection _Line SocketLink Hub Host ExecutionSession RoundFile CsvFile"
     ),
     "they are parts of a running federation, pool or training": (
         "Federation GossipTraining ParameterServer PeerToPeer Monitor TopologyManager MeshRemoteContext Member "
@@ -40,6 +44,7 @@ ACCEPTED = {
     "pickle calls their constructor": "NonFiniteRows UnknownOperator",
 }
 """Reason -> classes whose pickles need no migration, or are not promised."""
+FIRST_PLAIN_RELEASE = (0, 15)
 list_attributes = cache(import_program(FOLDER / "classes.py").list_attributes)
 
 
@@ -49,15 +54,32 @@ def held_objects():
     with pytest.MonkeyPatch.context() as patch:
         for name in ("held_objects", module.__name__):  # the pickles name its classes
             patch.setitem(sys.modules, name, module)
+        # Its `read_reducer` uses a name that the manual never had.
+        patch.setattr(RobustReducer, "sound", property(lambda reducer: reducer.has_usable_gradient), raising=False)
         yield module
+
+
+def load_upgraded(data):
+    return byzflow.upgrade.load(io.BytesIO(data))
+
+
+def load_plainly(load, release):
+    """Return the result of a plain unpickler; None if it refuses the file of a release that may need the upgrade."""
+    try:
+        return load()
+    except (ImportError, AttributeError) as error:
+        is_old = "." not in release or tuple(map(int, release.split("."))) < FIRST_PLAIN_RELEASE
+        if is_old and re.match("No module named 'byzflow|Can't get attribute .*'byzflow|module 'byzflow", str(error)):
+            return None
+        raise
 
 
 def describe_unpickling_problem(name, attributes):
     """Return why an instance with these attributes would not open today, or would lack one; "" if it is fine."""
     try:
-        cls = resolve_name(name)
+        cls = byzflow.upgrade.Unpickler(io.BytesIO()).find_class(*name.split(":"))
     except (ImportError, AttributeError):
-        return "add a row to PICKLED_CLASSES"
+        return "add a row to CLASSES in the upgrade module"
     if not isinstance(cls, type):
         return "is no class"
     today = list_attributes(cls)
@@ -65,10 +87,14 @@ def describe_unpickling_problem(name, attributes):
         return "" if today[: len(attributes)] == attributes else "is stored by position: add fields at the end"
     if dataclasses.is_dataclass(cls) and "__slots__" in vars(cls):
         return "" if today == attributes else "is stored by position, without defaults"
-    if any("__setstate__" in vars(base) for base in cls.__mro__ if base.__module__.startswith("byzflow")):
-        return ""  # the real pickles test that method
-    added = [attribute for attribute in today if attribute not in attributes and not hasattr(cls, attribute)]
-    return f"needs a class default or `make_setstate` for {', '.join(added)}" if added else ""
+    setters = [vars(base).get("__setstate__") for base in cls.__mro__ if base.__module__.startswith("byzflow")]
+    if list_converters(cls) or set(setters) - {None, restore_state}:
+        return ""  # the real pickles test these functions
+    filled = []
+    if restore_state in setters and dataclasses.is_dataclass(cls):
+        filled = [field.name for field in dataclasses.fields(cls) if field.default_factory is not dataclasses.MISSING]
+    added = [name for name in today if name not in (*attributes, *filled) and not hasattr(cls, name)]
+    return f"needs a class default or a converter for {', '.join(added)}" if added else ""
 
 
 @pytest.mark.medium
@@ -83,13 +109,6 @@ def test_each_released_class_is_found_and_gets_its_new_attributes():
         f"{name}: {fault}" for name, fault in faults.items() if accepted.isdisjoint((name, name.split(":")[1]))
     ]
     assert not remaining, "\n".join(remaining)
-
-
-def test_each_row_for_pickles_leads_to_a_class():
-    for old, new in PICKLED_CLASSES.items():
-        module, _, name = old.rpartition(".")
-        assert isinstance(resolve_name(new), type)
-        assert resolve_name(f"{module}:{name}") is resolve_name(new)
 
 
 def wrap_floats_in_approx(value):
@@ -110,29 +129,59 @@ class ObjectCollectingPickler(pickle.Pickler):
             self.parts.append(part)
 
 
+def copy_whole(instance):
+    """Return a copy through today's pickle. No object of byzflow in it may lack an attribute."""
+    collector = ObjectCollectingPickler(file := io.BytesIO())
+    collector.dump(instance)
+    for part in collector.parts:
+        lacking = {attribute for attribute in list_attributes(type(part)) if not hasattr(part, attribute)}
+        assert not lacking, type(part)
+    return pickle.loads(file.getvalue())
+
+
 @pytest.mark.medium
+@pytest.mark.parametrize("loader", ["upgrade", "plain"])
 @pytest.mark.parametrize("release", RELEASES)
-def test_pickles_open_without_a_warning_and_work_as_in_their_release(release, held_objects, subtests):
+def test_pickles_open_without_a_warning_and_work_as_in_their_release(release, loader, held_objects, subtests):
     for name, (data, expected) in held_objects.read_objects(FOLDER / release).items():
         with subtests.test(name), warnings.catch_warnings():
-            instance = pickle.loads(data)
+            if loader == "upgrade":
+                instance = load_upgraded(data)
+            elif (instance := load_plainly(partial(pickle.loads, data), release)) is None:
+                continue
             warnings.simplefilter("ignore")
+            if name == "operator validated_mean":
+                name, expected = "operator vetted_mean", "vetted_mean"
             make, use = held_objects.find_functions(name)
             repr(instance)
-            collector = ObjectCollectingPickler(file := io.BytesIO())
-            collector.dump(instance)
-            for part in collector.parts:
-                lacking = {attribute for attribute in list_attributes(type(part)) if not hasattr(part, attribute)}
-                assert not lacking, type(part)
+            again = copy_whole(instance)
             if name.startswith("operator ") or name in held_objects.CONSTANT:
                 assert instance == make()
-            instance = pickle.loads(file.getvalue())  # today's pickle of it opens, too
-            assert held_objects.to_plain(use(instance)) == wrap_floats_in_approx(expected)
+            assert held_objects.to_plain(use(again)) == wrap_floats_in_approx(expected)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_pickled_files_of_a_record_open_whole(release, subtests):
+    for file in sorted((FOLDER / release).glob("meanings/*/*")):
+        if file.suffix not in (".pickle", ".pt", ".ckpt"):
+            continue
+        data = file.read_bytes()
+        if b"meanings." in data:  # it names a class of its program
+            continue
+        with subtests.test(f"{file.parent.name}/{file.name}"):
+            if file.suffix == ".pickle":
+                upgraded = load_upgraded(data)
+                plain = load_plainly(partial(pickle.loads, data), release)
+            else:
+                upgraded = torch.load(file, pickle_module=byzflow.upgrade, weights_only=False)
+                plain = load_plainly(partial(torch.load, file, weights_only=False), release)
+            copy_whole([upgraded, plain])
 
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_strategy_of_the_older_api_guards_its_metric_function(release, held_objects):
-    strategy = pickle.loads(held_objects.read_objects(FOLDER / release)["strategy of the older API"][0])
+    strategy = load_upgraded(held_objects.read_objects(FOLDER / release)["strategy of the older API"][0])
     assert strategy._inner.guard is get_run(strategy.robust).wrapped.guard
 
 
@@ -155,13 +204,6 @@ def test_an_unstarted_backend_of_an_earlier_release_runs_a_call():
             await backend.close()
 
     assert asyncio.run(call_worker()) == 3
-
-
-@pytest.mark.parametrize("load", [lambda data: pickle.loads(data), pickle._loads])
-def test_a_deprecated_path_warns_in_a_program_and_not_in_a_pickle(load):
-    assert load(b"cbyzflow.federation.supervision\nSupervision\n.") is Supervision
-    with pytest.warns(DeprecationWarning, match="byzflow.federation.supervision.Supervision"):
-        exec("import pickle; pickle.loads(b'N.'); from byzflow.federation.supervision import Supervision", {})
 
 
 @pytest.mark.medium

@@ -1,6 +1,6 @@
 """The verdict on healthy sites that pause, have left, or share a mistake, also from the files of earlier releases."""
 
-import pickle
+import io
 import re
 from pathlib import Path
 
@@ -101,7 +101,7 @@ def test_several_weak_findings_point_to_clients_that_train_their_own_model(unusu
 @pytest.mark.medium
 @pytest.mark.parametrize("version", ["0.12.0", "0.13.0"])
 def test_stored_servers_keep_their_advice_and_know_who_has_trained(version):
-    stored = pickle.loads((SAVED / f"{version}.pickle").read_bytes())
+    stored = byzflow.upgrade.load(io.BytesIO((SAVED / f"{version}.pickle").read_bytes()))
     assert "backdoor's trigger" in byzflow.make_verdict(stored["filter"]).advice
     for number in range(4):
         updates = 1 + 0.3 * np.random.RandomState(number).randn(7, 6)

@@ -12,6 +12,7 @@ from byzflow.actors.subtask import Pool
 from byzflow.common.blocking import run_blocking
 from byzflow.errors import GraphError, suggest_names
 from byzflow.graph import ComputationGraph, GraphInput, GraphNode, Mailbox, Operator
+from byzflow.upgrade.states import restore_state
 from byzflow_compat.byzpy.conventions import UnknownPipeline
 from byzflow_compat.byzpy.pool import ActorPool
 from byzflow_compat.byzpy.steps import MessageAwareNodeScheduler, NodeScheduler
@@ -134,7 +135,7 @@ class ByzantineNodeApplication(NodeApplication):
 class OperatorExecutor:
     """Repeated runs of one operator, on a `pool`, or on one from `pool_config`, which `async with` ends."""
 
-    node_name = "result"  # for objects that an earlier version pickled
+    __setstate__ = restore_state
 
     def __init__(
         self,

@@ -1,0 +1,48 @@
+"""Reads the states and the kept checkpoints of servers of earlier releases."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from logging import getLogger
+from typing import Any
+
+from byzflow.upgrade.rules import describe_change, upgrade_spec, upgrade_state
+
+
+def upgrade_server_state(saved: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a decoded `state_dict` of a `RobustServer` with today's keys. Up to 0.10, it had no form of results."""
+    stored = saved["aggregator"]
+    aggregator = upgrade_spec(stored)
+    if aggregator != stored and not saved.get("auto_rule"):
+        getLogger("byzflow").warning("%s", describe_change(stored, aggregator))
+    return {"form": "", "course": {}, **saved, "aggregator": aggregator, "memory": upgrade_state(saved["memory"])}
+
+
+def infer_has_trained(evidence: Mapping[str, Any]) -> bool:
+    """Return whether a sender has ever sent more than zeros. Up to 0.13, only the text of its evidence shows that."""
+    from byzflow.verdicts.evidence import SENTENCES, Source
+
+    return bool(evidence.get("rounds")) and evidence.get("evidence") != SENTENCES[Source.ZERO]
+
+
+def infer_trained_more(other: Mapping[str, Any], own: Mapping[str, Any]) -> bool:
+    """Compare two checkpoints of one run, of which one counts no discarded rounds, as those of 0.4."""
+    from byzflow.aggregation.kept_checkpoints import ABANDONED, NOTES
+
+    other_releases = _count_releases(other)
+    if other_releases:
+        return other_releases > _count_releases(own)
+    if NOTES not in other or NOTES not in own:  # only a later start can have turned keep_checkpoints off
+        return NOTES in own
+    if ABANDONED in own:  # it has not trained since the rollback, and has the time of its kept round
+        return False
+    return bool(other[NOTES]["time"] > own[NOTES]["time"])
+
+
+def _count_releases(saved: Mapping[str, Any]) -> int:
+    """Return the number of noisy models that Flower's own accountant has counted; 0 with another one."""
+    from byzflow.aggregation.kept_checkpoints import ACCOUNTANT
+
+    compositions = json.loads(saved.get(ACCOUNTANT) or "{}").get("compositions", ())
+    return sum(int(composition["count"]) for composition in compositions)

@@ -1,0 +1,104 @@
+"""`byzflow.upgrade.load` and its tables. `tests/released/test_pickles.py` has the pickles of all releases."""
+
+import io
+import pickle
+import subprocess
+import sys
+from importlib import import_module
+from pkgutil import resolve_name
+
+import pytest
+import torch
+
+import byzflow
+from byzflow.errors import ActorError, GraphError
+from byzflow.federation import RoundReport, Supervision
+from byzflow.graph import Message
+from byzflow.upgrade.states import INTEGRATIONS, import_tables
+
+OLD_CLASS = b"cbyzflow.federation.supervision\nSupervision\n."
+OLD_MESSAGE = {"message_type": "gradient", "payload": 3, "sender": None, "round": None}
+
+
+def load(data):
+    return byzflow.upgrade.load(io.BytesIO(data))
+
+
+def pickle_with_state(cls, state):
+    """Return the pickle of an instance with a state that its class no longer writes."""
+    name = f"c{cls.__module__}\n{cls.__qualname__}\n".encode()
+    return b"\x80\x02" + name + b")\x81" + pickle.dumps(state, 2)[2:-1] + b"b."
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("package", ["byzflow", *INTEGRATIONS])
+def test_each_row_leads_to_a_class_or_module_of_today(package):
+    tables = import_tables(package)
+    for module in tables.MODULES.values():
+        import_module(module)
+    for path in tables.CLASSES.values():
+        assert callable(resolve_name(path))
+    for path in tables.CONVERTERS:
+        cls = resolve_name(path)
+        assert f"{cls.__module__}.{cls.__qualname__}" == path
+
+
+def test_a_class_is_found_by_its_old_path():
+    assert load(OLD_CLASS) is Supervision
+    assert load(b"cbyzflow.errors\nGraphCycle\n.") is GraphError
+    assert load(b"cbyzflow.errors\nKeyFault\n.") is ActorError
+
+
+@pytest.mark.parametrize("path", [b"byzflow.nowhere\nThing", b"byzflow.gossip\nThing", b"nowhere\nThing"])
+def test_an_unknown_class_is_refused(path):
+    with pytest.raises((ImportError, AttributeError), match=r"nowhere|Thing"):
+        load(b"c" + path + b"\n.")
+
+
+class PlainMessage(Message):
+    pass
+
+
+class BypassingMessage(Message):
+    def __setstate__(self, state):
+        vars(self).update(state, loads=state.get("loads", 0) + 1)
+
+
+@pytest.mark.parametrize("cls", [Message, PlainMessage, BypassingMessage])
+def test_a_subclass_is_converted_with_its_own_attributes(cls):
+    message = load(pickle_with_state(cls, OLD_MESSAGE | {"note": "mine"}))
+    assert (type(message), message.type, message.value, message.note) == (cls, "gradient", 3, "mine")
+    assert "payload" not in vars(message)
+    assert vars(message).get("loads", 1) == 1
+
+
+def test_a_sink_of_metrics_in_old_settings_still_reports():
+    sink = load(b"cbyzflow.federation.sinks\nLogMetrics\n)\x81.")
+    rounds = []
+    sink.log_metrics = rounds.append
+    sink(RoundReport(3, 0.1, (0, 1), metrics={"loss": 0.5}))
+    assert rounds[0]["loss"] == 0.5
+
+
+@pytest.mark.parametrize("is_zip", [True, False])
+def test_torch_uses_it_for_both_of_its_formats(is_zip, monkeypatch):
+    file = io.BytesIO()
+    old_module = "byzflow.federation.supervision"
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, old_module, sys.modules[Supervision.__module__])
+        patch.setattr(Supervision, "__module__", old_module)
+        saved = {"weight": torch.ones(2), "settings": Supervision(max_restarts=1)}
+        torch.save(saved, file, _use_new_zipfile_serialization=is_zip)
+    loaded = torch.load(io.BytesIO(file.getvalue()), pickle_module=byzflow.upgrade, weights_only=False)
+    assert loaded["settings"] == saved["settings"]
+    assert loaded["weight"].tolist() == [1, 1]
+
+
+@pytest.mark.slow
+def test_a_pickle_of_the_core_imports_no_integration():
+    code = f"""
+import io, sys, byzflow
+byzflow.upgrade.load(io.BytesIO({OLD_CLASS!r}))
+assert not sys.modules.keys() & {{"flwr", "lightning", *{INTEGRATIONS!r}}}
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
