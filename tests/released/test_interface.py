@@ -24,7 +24,16 @@ pytestmark = [
 ]
 
 # Breaks that stay, each with its reason. `*` stands for any text.
-ACCEPTED: dict[str, str] = {}
+ACCEPTED = {
+    "byzflow benchmark --federations VALUE: is gone": 'its fixed loop measured an "auto" that no server uses',
+    "byzflow benchmark --tasks VALUE: its default *": "the drawn tasks replace that loop",
+    "byzflow.actors.backend_api.PeerLimits(data_folders): its default *": "a client could read any table",
+    "byzflow.config.config.Config(data): its default *": "the section has other keys, which are checked one by one",
+    "byzflow.config.config.Config(federation): its default *": "the same",
+    "byzflow.errors.LoweredF(): is gone": "nothing lowers f",
+    "byzflow_lightning.VirtualWorkers(momentum): its default *": "it was added to the optimizer's momentum",
+    "byzflow_lightning.client_app(seed): its default *": "the server could repeat a site's noise",
+}
 
 
 @pytest.fixture(scope="module")

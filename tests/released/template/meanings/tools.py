@@ -35,11 +35,11 @@ def list_programs(group):
     return [name for name, value in vars(group).items() if getattr(value, "is_program", None) is True]
 
 
-def run_program(group, name):
-    """Return the figures of a program. It runs in a new folder, with copies of the stored files of its group."""
+def run_program(group, name, record=HERE):
+    """Return the figures of a program. It runs in a new folder, with copies of its group's files in `record`."""
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder), warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        stored = Path(group.__file__).with_suffix("")
+        stored = Path(record, Path(group.__file__).stem)
         if stored.is_dir():
             shutil.copytree(stored, folder, copy_function=shutil.copyfile, dirs_exist_ok=True)
         for path in (Path(), *Path().rglob("*")):  # git keeps no modes, and a key must be its owner's alone
