@@ -34,8 +34,8 @@ from byzflow.verdicts.evidence import (
     WEAK,
     Evidence,
     Source,
+    infer_source,
     is_credible,
-    read_old_source,
 )
 from byzflow.verdicts.participants import format_rounds
 from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
@@ -440,8 +440,8 @@ def judge_sender(state: changes.SenderState, update: _Update, is_trusted: bool, 
 def get_source(state: Mapping[str, Any]) -> str:
     """Return the `Source` of the finding on a suspect or unusual sender."""
     if state.get("note"):
-        return str(state.get("note source") or read_old_source(state["note"]))
-    return str(state.get("source") or read_old_source(state["evidence"]))
+        return str(state.get("note source") or infer_source(state["note"]))
+    return str(state.get("source") or infer_source(state["evidence"]))
 
 
 def _excuse_change(evidence: Evidence, is_excluded: bool) -> Evidence:

@@ -93,9 +93,12 @@ def is_credible(source: str, is_loss_doubted: bool) -> bool:
     return not (is_loss_doubted and source == Source.VALIDATION)
 
 
-def read_old_source(sentence: str) -> Source:
-    """Return the source of evidence that version 0.7 or an earlier one has stored, as far as a decision needs it."""
+def infer_source(sentence: str) -> Source:
+    """Return the source of a reason that has none, as an exclusion or an absent sender, as far as a decision needs."""
     return Source.VALIDATION if "validation loss" in sentence else Source.OTHER
+
+
+read_old_source = infer_source
 
 
 def _round_size(size: float) -> str:

@@ -8,8 +8,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 
+from byzflow.upgrade.states import restore_state
 from byzflow.verdicts.evaluations import is_notable
-from byzflow.verdicts.evidence import FILTERED, PREVALENCE, Source
+from byzflow.verdicts.evidence import PREVALENCE, Source
 from byzflow.verdicts.protection import has_credible_loss
 from byzflow.verdicts.rounds import MAX_IGNORED_SHARE, MIN_SHARE_ROUNDS, Round
 
@@ -35,15 +36,12 @@ class Entry:
     """What a client without a name reports of itself."""
     summary: str = ""
     """The rounds without its update, and the strongest evidence."""
-    causes: Sequence[str] | None = None
-    """FILTER if a filter's decision is evidence, and SIZE or PAUSE if its size or its zero updates may explain that.
+    causes: Sequence[str] = ()
+    """FILTER if a filter's decision is evidence, and SIZE or PAUSE if its size or its zero updates may explain that."""
 
-    None before version 0.13.
-    """
+    __setstate__ = restore_state
 
     def has_cause(self, cause: str) -> bool:
-        if self.causes is None:
-            return {FILTER: FILTERED in self.reason, SIZE: LARGE_SITE in self.assessment}.get(cause, False)
         return cause in self.causes
 
     def format_participant(self) -> str:

@@ -13,7 +13,7 @@ UNSUITABLE = "unsuitable"
 
 
 class Basis(TypedDict, total=False):
-    """What a server knew when it judged a round, as JSON. Files before version 0.8 have none."""
+    """What a server knew when it judged a round, as JSON."""
 
     f: int
     is_raised: bool

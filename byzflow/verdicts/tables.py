@@ -11,7 +11,7 @@ from typing import Any
 TABLES = ("suspects", "unusual", "exclusions", "excluded", "names", "client_ids", "node_ids")
 """Their names in a line of an audit, in a `RoundAudit`, and in a `Round`."""
 WHOLE_LINE, SHORTENED_LINE = 2, 3
-"""The format of a line, in both `formats.AUDIT` and `formats.ROUNDS`. Older releases can read a whole one."""
+"""The format of a line, in both `formats.AUDIT` and `formats.ROUNDS`."""
 REMOVED = "removed"
 """The key of a shortened line, with the nodes that have left each table."""
 MAX_REPEATED_NODES = 50

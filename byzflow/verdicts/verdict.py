@@ -10,9 +10,10 @@ from typing import Any
 
 from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
+from byzflow.upgrade.audits import upgrade_entry
 from byzflow.verdicts import costs, protection
 from byzflow.verdicts.evaluations import describe_metric_gaps
-from byzflow.verdicts.evidence import is_credible, read_old_source
+from byzflow.verdicts.evidence import infer_source, is_credible
 from byzflow.verdicts.findings import UNDECIDED, join_texts, judge_participants
 from byzflow.verdicts.hosts import PEER
 from byzflow.verdicts.identities import join_reported_ids
@@ -134,10 +135,12 @@ class Verdict:
 
     def __post_init__(self) -> None:
         """Accept findings and entries as `as_dict` gives them."""
-        for name, cls in ("findings", Finding), ("entries", Entry):
-            items = getattr(self, name)
-            if items and isinstance(items[0], Mapping):
-                object.__setattr__(self, name, tuple(cls(**item) for item in items))
+        findings: Sequence[Any] = self.findings
+        if findings and isinstance(findings[0], Mapping):
+            object.__setattr__(self, "findings", tuple(Finding(**finding) for finding in findings))
+        entries: Sequence[Any] = self.entries
+        if entries and isinstance(entries[0], Mapping):
+            object.__setattr__(self, "entries", tuple(Entry(**upgrade_entry(entry)) for entry in entries))
 
     @property
     def suspects(self) -> list[str]:
@@ -369,7 +372,7 @@ def withdraw_accusations(rounds: Sequence[Round]) -> list[Round]:
     sources: dict[str, str] = {}
 
     def select_credible(reasons: Mapping[str, str]) -> dict[str, str]:
-        known = {name: sources.get(name) or read_old_source(text) for name, text in reasons.items()}
+        known = {name: sources.get(name) or infer_source(text) for name, text in reasons.items()}
         return {name: reasons[name] for name, source in known.items() if is_credible(source, is_loss_doubted=True)}
 
     revised = []
@@ -449,7 +452,7 @@ def _describe_checks(rounds: Sequence[Round], has_suspects: bool) -> str:
         start = f"The validation loss was {losses[0]:.3g} at the start"
         last_step = next((round for round in reversed(rounds) if not round.is_idle), last)
         final = last_step.basis.get("next_loss")
-        if final is None:  # as in an older file, or with a server's optimizer in Flower's older API
+        if final is None:  # as with a server's optimizer in Flower's older API
             return f"{start}, and {losses[-1]:.3g} before round {measured[-1].number}. Its final value is unknown."
         return f"{start}, {min(*losses, final):.3g} at its best, and {final:.3g} at the end."
     is_quiet = last.suspects is not None and not has_suspects

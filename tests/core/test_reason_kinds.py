@@ -8,7 +8,7 @@ import pytest
 from byzflow.errors import NonFiniteRows, error_from_wire, error_to_wire, format_error
 from byzflow.federation import RoundReport
 from byzflow.verdicts.evidence import FILTERED
-from byzflow.verdicts.participants import FILTER, LARGE_SITE, SIZE, Entry
+from byzflow.verdicts.participants import FILTER
 from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import NAMING_STEP, NEXT_STEPS, judge_rounds
 from tests.core.source_code import list_ast_nodes, read_sources
@@ -62,9 +62,3 @@ def test_only_a_client_without_a_name_gets_the_advice_on_names(claim, lacks_name
 def test_the_advice_on_a_filter_follows_its_decision(reason, filtered):
     rounds = [Round(k, NAMES, suspects={}, exclusions={"node 3": reason}, filtered=filtered) for k in range(1, 9)]
     assert (NEXT_STEPS[FILTER] in judge_rounds(rounds).advice) == bool(filtered)
-
-
-def test_a_stored_entry_without_causes_has_them_in_its_texts():
-    assert Entry("node 3", "unusual", "", FILTERED).has_cause(FILTER)
-    assert Entry("node 3", "unusual", "", "", LARGE_SITE).has_cause(SIZE)
-    assert not Entry("node 3", "unusual", "", FILTERED, causes=()).has_cause(FILTER)

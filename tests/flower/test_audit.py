@@ -117,22 +117,20 @@ def test_the_mean_suspects_nobody() -> None:
 def test_the_suspicion_after_one_round() -> None:
     distances = {1: 1.0, 2: 1.0, 3: 1.5, 4: 9.0, 5: 9.0, 7: 1.5, 8: 2.625}
     weights = {1: 0.2, 2: 0.2, 3: 0.1, 4: 0.0, 5: 0.4, 7: 0.1, 8: 0.0}
-    suspicion = Reputation().after(weights, distances, [Rejection(6, "bytes")], f=1).suspicion
+    suspicion = Reputation().add_round(weights, distances, [Rejection(6, "bytes")], f=1).suspicion
     assert suspicion == pytest.approx({1: 0, 2: 0, 3: 0, 4: 1, 5: 0, 6: 1, 7: 0, 8: 0.5})  # the median is 1.5
-    same = Reputation().after({1: 0.0, 2: 0.0, 3: 1.0}, dict.fromkeys((1, 2, 3), 0.0), [], f=1).suspicion
+    same = Reputation().add_round({1: 0.0, 2: 0.0, 3: 1.0}, dict.fromkeys((1, 2, 3), 0.0), [], f=1).suspicion
     assert set(same.values()) == {0.0}  # all equal: nobody is far
-    assert Reputation().after({}, {}, [], f=1) == Reputation()
+    assert Reputation().add_round({}, {}, [], f=1) == Reputation()
 
 
 def test_a_suspicion_is_the_mean_of_five_rounds_and_then_forgets() -> None:
     reputation, suspicions = Reputation(), []
     for weight in (0.0, 0.0, 1.0, 1.0, 1.0, 1.0):  # the last client lies twice, and is then as the others
-        reputation = reputation.after({1: 1.0, 2: 1.0, 3: weight}, {1: 1.0, 2: 1.0, 3: 9.0}, [], f=1)
+        reputation = reputation.add_round({1: 1.0, 2: 1.0, 3: weight}, {1: 1.0, 2: 1.0, 3: 9.0}, [], f=1)
         suspicions.append(reputation.suspicion[3])
     assert suspicions == pytest.approx([1, 1, 2 / 3, 1 / 2, 2 / 5, 0.8 * 2 / 5])
     assert Reputation.of_state(reputation.as_state()) == reputation
-    older = {name: value for name, value in reputation.as_state().items() if name != "node judged"}
-    assert Reputation.of_state(older).after({}, {}, [Rejection(3, "bytes")], f=1).suspicion[3] == pytest.approx(0.456)
 
 
 # -- exclusion

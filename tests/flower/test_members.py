@@ -62,9 +62,10 @@ def test_restarted_nodes_take_whole_steps(options):
 
 
 @pytest.mark.parametrize(("retired", "expected"), [([], 7), ([4], 6), ([4, 5, 6, 7], 3)])
-def test_sites_can_be_retired_whose_ids_version_0_8_did_not_store(retired, expected):
+def test_sites_can_be_retired_whose_ids_are_unknown(retired, expected):
     nodes = Participants(None)
-    nodes.set_state({"connected": 7, "expected": 7, "ids": "1 2 3 4"})
+    members = " ".join(f"{node}:0:0" for node in (-3, -2, -1, 1, 2, 3, 4))
+    nodes.set_state({"connected": 7, "expected": 7, "ids": "1 2 3 4", "members": members})
     for _ in range(2):
         nodes.record_connected(frozenset([1, 2, 3]), retired)
     assert nodes.num_members == expected

@@ -11,7 +11,6 @@ from math import inf, nan
 from pathlib import Path
 from types import SimpleNamespace
 
-import click
 import pytest
 from flwr.serverapp.strategy import Strategy
 
@@ -152,20 +151,6 @@ def test_a_loss_that_explodes_leaves_the_other_curves_readable(tmp_path: Path) -
     assert free[0] == robust[0]
     assert free[1][1] > robust[1][1] > free[0][1] > exploded[0][1] == exploded[1][1]  # a lower loss is further down
     assert lost == []
-
-
-@pytest.mark.parametrize("earlier", ["try", "demo"])
-def test_a_page_that_try_left_under_the_name_of_the_demo_is_not_stale(tmp_path: Path, earlier: str) -> None:
-    def save_page_as_command(name: str, accuracy: float) -> Path:
-        plan = Plan(("none",), ("caf",), f=1, rounds=1, clients=5, seed=0)
-        command = click.Command(name, params=[click.Option(["--seed"])])
-        context = command.make_context(name, ["--seed", "0"])
-        return save_page(Outcome(plan, (Cell("none", "caf", (0.1, accuracy), ()),), 0.0), tmp_path, context)
-
-    old_text = save_page_as_command(earlier, 0.5).replace(tmp_path / "demo.html").read_text()
-    new_text = save_page_as_command("try", 0.9).read_text()
-    assert old_text != new_text
-    assert (tmp_path / "demo.html").read_text() == (new_text if earlier == "try" else old_text)
 
 
 def test_curves_name_their_axis_and_show_auto_above_the_others(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import torch
 import byzflow
 from byzflow.aggregation import absent_senders, state
 from byzflow.operators import LossReport, Source, make_exclusion, param
-from byzflow.verdicts.rounds import OLD_WRONG_LOSS, Round
+from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import judge_rounds
 from byzflow_aggregators.auto.screened_mean import ScreenedMean
 
@@ -115,13 +115,6 @@ def test_a_group_and_a_doubted_loss_cost_weight_but_accuse_nobody(rule, suspects
     assert "node 0: not used in 12 of 12 rounds" in str(verdict)
     assert caplog.text.count("unsuitable") == ("validation" in verdict.training) == (rule.doubt == 8)
     assert byzflow.make_verdict(tmp_path / "audit.jsonl").lines() == verdict.lines()
-
-
-def test_a_wrong_loss_in_a_file_without_sources_accuses_nobody():
-    suspects = {"a": "it raised the validation loss in 3 of 3 rounds", "b": "its updates are zero"}
-    assert judge_rounds([Round(1, "abc", suspects=suspects), Round(2, "abc", validation=OLD_WRONG_LOSS)]).suspects == [
-        "b"
-    ]
 
 
 def test_the_shared_state_of_a_plugin_ends_the_exclusion_of_an_absent_sender():

@@ -12,7 +12,7 @@ from typing import Any
 from byzflow.verdicts.identities import join_reported_ids
 from byzflow.verdicts.rounds import apply_latest_names, name_node
 from byzflow.verdicts.verdict import SUSPECT, UNUSUAL, judge_rounds
-from byzflow_flower.audit.round_audit import OLD_EVIDENCE, RoundAudit, convert_audit
+from byzflow_flower.audit.round_audit import RoundAudit, convert_audit
 
 MALFORMED = "it sent malformed replies"
 
@@ -111,8 +111,7 @@ def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
         for node in sorted(nodes)
     ]
     summaries.sort(key=lambda summary: -1.0 if summary.suspicion is None else summary.suspicion, reverse=True)
-    if not any(finding.evidence.startswith(OLD_EVIDENCE) for finding in verdict.findings):
-        summaries.sort(key=lambda summary: (summary.finding != SUSPECT, summary.finding != UNUSUAL))
+    summaries.sort(key=lambda summary: (summary.finding != SUSPECT, summary.finding != UNUSUAL))
     return summaries
 
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import math
-from contextlib import suppress
 from html import escape
 from pathlib import Path
 
 import click
 
-from byzflow.common.output_files import check_kind, replace_file
-from byzflow.errors import ByzflowError, SpecError
+from byzflow.common.output_files import replace_file
+from byzflow.errors import ByzflowError
 from byzflow.experiments.page import render_repeat_section, render_sweep_page
 from byzflow.experiments.report import Cell, Mean, Style, Table
 from byzflow.experiments.verdict_page import render_verdict
@@ -68,17 +67,7 @@ def save_page(outcome: Outcome, folder: Path, context: click.Context | None = No
         raise ByzflowError(
             f"{path} cannot be written: {error.strerror}; free disk space, or use another --out"
         ) from None
-    if context is not None and context.command.name == "try":
-        _replace_old_page(page, get_page_path(folder, None))
     return path
-
-
-def _replace_old_page(page: str, path: Path) -> None:
-    """Replace a page that `byzflow try` of version 0.2 left under the demo's name. A page of the demo stays."""
-    with suppress(OSError, SpecError):
-        check_kind(path, "a page of byzflow")
-        if path.is_file() and b"<h2>Repeat it</h2><p><code>byzflow try " in path.read_bytes():
-            replace_file(path, page)
 
 
 def _render_weights(outcome: Outcome) -> str:

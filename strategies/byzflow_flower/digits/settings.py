@@ -63,7 +63,7 @@ class Settings:
     def from_run_config(cls, run_config: Mapping[str, Scalar]) -> Settings:
         """Return the settings of a run-config. Unknown keys belong to the user and are ignored.
 
-        Without `malicious`, which earlier releases did not know, as many clients are malicious as f says.
+        Without `malicious`, as many clients are malicious as f says.
         """
         values = {field.name: run_config.get(_to_kebab_case(field.name)) for field in fields(cls)}
         if values["malicious"] is None:

@@ -25,6 +25,7 @@ from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.stored_metrics import EVALUATE, SERVER, TRAIN, StoredMetrics
 from byzflow_flower.robust.strategy_state import StrategyState
 from byzflow_flower.robust.wrapping import list_nested_strategies
+from byzflow_flower.upgrade import upgrade_checkpoint
 
 logger = getLogger("flwr")  # Flower's own
 CHECKPOINT_FILE = "flower.safetensors"
@@ -109,6 +110,7 @@ class ResumableRun(Strategy):
             return
         saved = memory.load_state(file) if noise is None else _load_without_fallback(file)
         with memory.as_checkpoint_error(file):
+            saved = upgrade_checkpoint(saved)
             self.finished = int(saved["rounds"])
             self.abandoned = kept_checkpoints.read_abandoned(saved)
             self.suspect_history = kept_checkpoints.read_suspect_history(saved) or SuspectHistory()
@@ -121,7 +123,7 @@ class ResumableRun(Strategy):
             self._restore_strategies()
             set_state(saved["kept"])
             if noise is not None:
-                noise.restore_accountant(saved.get("accountant"), file)
+                noise.restore_accountant(saved["accountant"], file)
         if get_notes is not None:
             kept_checkpoints.keep_resumed_checkpoint(file, self.finished)
 

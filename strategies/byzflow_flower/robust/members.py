@@ -9,13 +9,15 @@ from collections.abc import Collection, Iterable
 
 
 class Members:
-    """The round in which each member was first listed, and that of its last reply, by its latest id."""
+    """The round in which each member was first listed, and that of its last reply, by its latest id.
 
-    def __init__(self, connected: Collection[int] = (), count: int = 0) -> None:
-        """The arguments are what versions up to 0.8 stored. The members whose ids they lost get negative ones."""
+    A member whose id is unknown has a negative one.
+    """
+
+    def __init__(self) -> None:
         self._round = 0
-        self._first_listed = dict.fromkeys([*connected, *range(len(connected) - count, 0)], 0)
-        self._last_reply = dict(self._first_listed)
+        self._first_listed: dict[int, int] = {}
+        self._last_reply: dict[int, int] = {}
 
     def begin_round(self, connected: frozenset[int], excluded: Collection[int]) -> int:
         """Return the number of disconnected members. Those in `excluded` are retired, and do not count."""

@@ -136,10 +136,9 @@ class Participants:
     def set_state(self, state: Mapping[str, Any]) -> None:
         self.num_members = int(state["connected"])
         self.max_sampled = int(state["expected"])
-        self.saved = frozenset(map(int, state.get("ids", "").split()))  # version 0.4 stored none
-        self.members = Members(self.saved, self.num_members)
-        if "members" in state:
-            self.members.set_state(state["members"])
+        self.saved = frozenset(map(int, state["ids"].split()))
+        self.members = Members()
+        self.members.set_state(state["members"])
         if isinstance(self.sizes, ReportedSizes):
             self.sizes.set_state(state.get("reported_sizes", ""))
 

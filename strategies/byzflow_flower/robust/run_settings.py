@@ -43,8 +43,8 @@ class RunSettings:
         return {"settings": self._texts, "added_config_keys": dict.fromkeys(self._added_keys)}
 
     def load(self, saved: Mapping[str, Any]) -> None:
-        self._stored = {key: str(text) for key, text in saved.get("settings", {}).items()}
-        self._added_keys = list(saved.get("added_config_keys", ()))
+        self._stored = {key: str(text) for key, text in saved["settings"].items()}
+        self._added_keys = list(saved["added_config_keys"])
 
 
 def _list_arguments(kind: type) -> list[str]:
