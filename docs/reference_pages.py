@@ -41,7 +41,6 @@ EXTRAS = {
     "fltrust": "server=torch.randn(1000)",
     "hidden_vulnerability": 'against="krum"',
     "loss_selection": "server_loss=lambda update: update.square().mean()",
-    "validated_mean": "server_loss=lambda update: update.square().mean()",
     "vetted_mean": "server_loss=lambda update: update.square().mean()",
     "model_replacement": f"own=torch.randn({F}, 1000)",
     "backdoor": f"own=torch.randn({F}, 1000)",

@@ -16,12 +16,10 @@ from tests.reference.auto import (
 )
 from tests.reference.screened import ScreenedMeanReference
 from tests.reference.trainings import LinearFederation, RampScenario, TrainingSetup, assert_rounds_match_reference
-from tests.reference.validated import ValidatedMeanReference
 from tests.reference.vetted import VettedMeanReference
 
 RULES = {
     "screened": ("screened_mean(readmission=0.5)", ScreenedMeanReference, False),
-    "validated": ("validated_mean(readmission=0.5, memory=true, harm_tolerance=0.3)", ValidatedMeanReference, True),
     "vetted": ("vetted_mean", VettedMeanReference, True),
     "auto": (ADVISED["fixed f"], AutoReferenceWithoutValidation, False),
     "auto, validated": ("auto", AutoReferenceWithValidation, True),
@@ -50,16 +48,6 @@ TRAININGS_BY_RULE = {
         TrainingSetup("sign", n=130, f=40, alpha=0.3, rounds=4),
         TrainingSetup("spike", n=5, f=1, lr=8.0, rounds=16, seed=7),
         TrainingSetup("sign", n=5, f=1, rounds=16, features=8, batch_size=400, has_other_objective=True),
-    ],
-    "validated": [
-        RampScenario(1.0, faulty=2, n=30, rounds=3),
-        TrainingSetup("sign", n=9, f=1, alpha=100.0, lr=0.05, rounds=40, batch_size=64),
-        RampScenario(1.0, noise=0.5),
-        RampScenario(0.045),
-        RampScenario(0.3, curvature=0.03),
-        RampScenario(4.0, curvature=4.0),
-        RampScenario(1.0, curvature=0.3, noise=0.1, faulty=5, n=24, f=11, rounds=2),
-        RampScenario(1.0, curvature=2.0, noise=0.1, faulty=9, n=24, f=11, rounds=2),
     ],
     "auto": [TrainingSetup("push", n=9, alpha=100.0, lr=0.05, has_sizes=True)],
     "auto, validated": [
@@ -107,23 +95,22 @@ QUICK_CASES = [
     ("auto, without f", TrainingSetup(n=5, lr=0.003, max_work=18.0, has_sizes=True, dropout=0.3, rounds=6)),
     ("auto, without f", TrainingSetup("sign", f=3, lr=0.1, max_work=5.0, dropout=0.5, keeps_majority=False)),
     ("auto, without f", TrainingSetup(f=3, lr=2.0, dropout=0.6, keeps_majority=False, seed=1, rounds=12)),
-    ("validated", RampScenario(1.0, curvature=2.0, noise=0.1, faulty=9, n=24, f=11, rounds=2)),
-    ("validated", RampScenario(1.0, faulty=2, rounds=4)),
+    ("vetted", RampScenario(1.0, curvature=2.0, noise=0.1, faulty=9, n=24, f=11, rounds=2)),
+    ("vetted", RampScenario(1.0, faulty=2, rounds=4)),
     ("vetted", RampScenario(10.0, curvature=2.2, rounds=12)),
     ("vetted", RampScenario(-0.04, curvature=0.1, faulty=2, is_group=True, rounds=8)),
     ("vetted", TrainingSetup(lr=1.0, rounds=10, batch_size=400, start=1.0, has_other_objective=True)),
 ]
 MODULES = {
     "screened": ("screened_mean", "array_limits", "exclusion"),
-    "validated": ("validated_mean", "validation", "harm_scores"),
-    "vetted": ("vetted_mean", "groups"),
+    "vetted": ("vetted_mean", "groups", "validation", "harm_scores"),
     "auto": ("drift",),
     "auto, without f": ("stretch",),
 }
 COLUMN_INDICES = {"SCORE", "EXCLUDED_ROUNDS", "IS_STRONG", "CAUSE", "AGREEMENT", "UNUSED", "COLUMNS"}
 NOT_VARIED = {"TINY", "MAX_CHANGE", "MIN_SCORE", "REPORT_DECAY", *COLUMN_INDICES}  # the first two stand for 0 and Inf
 # These are varied with the module that defines them, or with the rule that uses them.
-VARIED_ELSEWHERE = {("vetted", "MAX_HARM"), ("vetted", "MAX_STRETCH"), ("validated", "PROGRESS_ROUNDS")}
+VARIED_ELSEWHERE = {("vetted", "MAX_STRETCH"), ("vetted", "PROGRESS_ROUNDS")}
 
 
 def list_thresholds():

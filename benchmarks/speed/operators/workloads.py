@@ -72,7 +72,7 @@ SPECS = {
 STEPS = "centered_clipping, 100 steps"
 CHAINS = (STEPS, "nnm", "arc | caf", "nnm | trimmed_mean", "arc | nnm | geometric_median", "arc | nnm | trimmed_mean")
 EXTRAS = {"fltrust": ("server",)}
-WITH_DATA = ("ubar", "loss_selection", "validated_mean", "vetted_mean")  # they need the losses of models
+WITH_DATA = ("ubar", "loss_selection", "vetted_mean")  # they need the losses of models
 
 
 def operators(shapes: Sequence[tuple[int, int]] = SHAPES, only: Sequence[str] = ()) -> Iterator[Workload]:

@@ -1,4 +1,4 @@
-"""The memory of `validated_mean` and `vetted_mean`: how much each client's updates raise the validation loss."""
+"""The memory of `vetted_mean`: how much each client's updates raise the validation loss."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class LossSizes(NamedTuple):
         progress = state.initial_validation_loss - state.latest_validation_loss
         return cls(latest, largest, progress, math.sqrt(state.recent_spread or 0))
 
-    def compute_allowance(self, n: int, early_share: float = 0.0, round_progress: float = 0.0) -> float:
+    def compute_allowance(self, n: int, early_share: float, round_progress: float) -> float:
         """Return the rise of the mean's loss that each of n clients may cause, with a tolerance of 1.
 
         It begins at 0, and grows as the model learns. So fine-tuning gets hardly any: its losses look like those of a
