@@ -60,16 +60,6 @@ class LateSwapping(Swapping):
     on_train_end = on_train_batch_start
 
 
-class OwnHooks(RobustGossip):
-    """It replaces each hook that version 0.12 lacked."""
-
-    def skip(self, *arguments):
-        pass
-
-    on_save_checkpoint = on_load_checkpoint = on_train_batch_start = on_fit_end = skip
-    on_validation_start = on_validation_epoch_end = skip
-
-
 class WarmingUp(RobustGossip):
     def on_train_start(self, trainer, module):
         if trainer.global_step >= EPOCH_STEPS:
@@ -108,7 +98,7 @@ AXES = {
     "scheduler": [*SCHEDULERS],
     "callback": [name for name in CALLBACKS if name != "ema" or hasattr(callbacks, "EMAWeightAveraging")],
     "place": ["first", "last"],
-    "kind": ["RobustGossip", "OwnHooks", "WarmingUp"],
+    "kind": ["RobustGossip", "WarmingUp"],
 }
 
 
@@ -149,7 +139,7 @@ class Setup:
 
     def fit_peers(self, every_n_steps, folder=None, checkpoint=None):
         """Return the result of the first peer, which alone saves checkpoints."""
-        kind = {"RobustGossip": RobustGossip, "OwnHooks": OwnHooks, "WarmingUp": WarmingUp}[self.kind]
+        kind = {"RobustGossip": RobustGossip, "WarmingUp": WarmingUp}[self.kind]
 
         def run_site(peers, index):
             gossip = kind(peers, index, timeout=WAIT_S, every_n_steps=every_n_steps)

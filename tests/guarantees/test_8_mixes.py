@@ -200,7 +200,7 @@ RESUMABLE = [name for name in AXES["callback"] if name not in ("swa", "late_aver
 
 
 @pytest.mark.parametrize(("every_n_steps", "step"), [(5, 7), weekly_case(5, 15), weekly_case(None, 9)])
-@pytest.mark.parametrize("setup", choose_cases(draw_setups(callback=RESUMABLE, kind=AXES["kind"][:2]), 8), ids=str)
+@pytest.mark.parametrize("setup", choose_cases(draw_setups(callback=RESUMABLE, kind=["RobustGossip"]), 8), ids=str)
 def test_a_resume_changes_nothing(setup, every_n_steps, step, tmp_path):
     unbroken = setup.fit_peers(every_n_steps, folder=tmp_path)
     resumed = setup.fit_peers(every_n_steps, checkpoint=tmp_path / f"step={step}.ckpt")

@@ -63,7 +63,7 @@ def set_gradient(model: nn.Module, gradient: Tensor, accident: str, reducer: Rob
     parts = gradient.split_with_sizes([p.numel() for p in model.parameters()])
     for p, part in zip(model.parameters(), parts, strict=True):
         p.grad = None if accident == "absent" else part.view(p.shape) + bad
-    reducer.sound = accident != "nan loss"  # the alias of has_usable_gradient
+    reducer.has_usable_gradient = accident != "nan loss"
 
 
 def main(arguments: list[str]) -> None:

@@ -272,7 +272,9 @@ def train_with_corrupt_aggregator_state():
             reducer.reduce(optimizer)
             optimizer.step()
             if step == 0 and get_rank() == 1:
-                for vector in next(v for v in reducer.slot(optimizer).state.values() if isinstance(v, list)):
+                for vector in next(
+                    v for v in reducer.get_gradient_buffer(optimizer).state.values() if isinstance(v, list)
+                ):
                     vector += 1
     return {"replicas": gather_from_ranks(hash_replica(model, optimizer)), "lines": lines}
 

@@ -1,6 +1,5 @@
 """RobustDDP works with any data loader, and ends the run at once where it cannot skip a step."""
 
-import pickle
 import sys
 from importlib.util import find_spec
 from pathlib import Path
@@ -15,11 +14,6 @@ from tests.tiers import weekly_case
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
 # A CombinedLoader's wrapper of [1, 2], as version 0.4 pickled it
-OLD_WRAPPER = (
-    b"\x80\x02cbyzflow_lightning.ddp.loaders\nSizedLoader\nq\x00)\x81q\x01}q\x02(X\x06\x00\x00\x00"
-    b"loaderq\x03]q\x04(K\x01K\x02eX\x06\x00\x00\x00lengthq\x05K\x02X\x0f\x00\x00\x00should_contin"
-    b"ueq\x06c__builtin__\nbool\nq\x07ub."
-)
 
 
 @pytest.fixture
@@ -119,7 +113,3 @@ def test_the_error_of_a_worker_is_reported_without_its_traceback(original):
     with pytest.raises(type(original)) as raised:
         wrapper.reraise()
     assert format_error(raised.value) == format_error(original)
-
-
-def test_a_pickled_wrapper_of_an_earlier_version_opens():
-    assert list(pickle.loads(OLD_WRAPPER)) == [1, 2]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pickle
 import pickletools
 from copy import deepcopy
-from pathlib import Path
 
 import lightning.pytorch as pl
 import pytest
@@ -18,8 +17,6 @@ from byzflow_lightning import GossipTraining, RobustDDP, RobustReducer, VirtualW
 from byzflow_lightning.ddp import hooks
 from tests.lightning.flower_clients import ArrayRecord, ConfigRecord, LocalGrid, Message, RecordDict, client_app
 from tests.lightning.small_models import fit_module, silence_lightning
-
-SAVED_MODULES = Path(__file__).parents[1] / "data" / "inputs" / "saved_modules"
 
 
 class SingleWeightModule(pl.LightningModule):
@@ -226,14 +223,3 @@ def test_a_saved_module_has_its_own_methods(kind):
     assert (module.on_train_end(), module_copy.on_train_end(), module_copy.on_train_start()) == ("wrapped", {}, None)
     hooks.unwrap_methods(module)
     assert vars(module).keys() == {*vars(kind()), "on_train_end"}
-
-
-@pytest.mark.parametrize("release", ["7c9663f", "085cdee", "4cdd64a"])
-def test_a_module_that_a_release_saved_during_fit_opens_and_trains(release):
-    saved = torch.load(SAVED_MODULES / f"{release}.pt", weights_only=False)
-    module, before = saved["module"], saved["module"].layer.weight.clone()
-    assert isinstance(module.on_train_epoch_end, hooks.Hook)
-    assert torch.allclose(module(torch.ones(1, 32)), saved["output"], atol=1e-6)
-    assert b"byzflow" not in pickle.dumps(module)
-    fit_module(module, None, max_steps=1)
-    assert not torch.equal(module.layer.weight, before)

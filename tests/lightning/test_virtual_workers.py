@@ -17,9 +17,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from byzflow.common import formats
-from byzflow.errors import NewerFormat, NotEnoughSenders, SpecError
-from byzflow_lightning import RobustDDP, VirtualWorkers, batches
+from byzflow.errors import NotEnoughSenders, SpecError
+from byzflow_lightning import VirtualWorkers, batches
 from byzflow_lightning.virtual_workers.callback import split_loaders
 from byzflow_lightning.virtual_workers.checks import check_training
 from tests.lightning.small_models import (
@@ -612,21 +611,6 @@ def test_a_second_fit_begins_anew() -> None:
     for module in modules:
         fit_module(module, make_loader(), workers)
     assert measure_weight_gap(*modules) == 0
-
-
-def test_states_of_the_first_format_are_read() -> None:
-    """They called the aggregator "operator", and those of `RobustDDP` were the callback's."""
-    workers, memory = VirtualWorkers(4, 1, "sign_flip", "momentum | median"), {"momentum": []}
-    workers.load_state_dict({"n": 4, "momentum": 0.9, "ranks": [{"momenta": {}, "operator": memory}]})
-    module = make_module()
-    workers.on_fit_start(fit_module(module, make_loader(), max_steps=1), module)
-    assert workers.state_dict()["ranks"][0]["aggregator"] == memory
-    ranks, memories = RobustDDP("momentum | mean"), [{"momentum": [torch.zeros(4), torch.ones(4)]}]
-    ranks.load_state_dict({"operator": "momentum | mean", "memories": memories, "times_left_out": {}})
-    assert ranks.reducer.state_dict()["memories"] == memories
-    for owner in (workers, ranks.reducer):
-        with pytest.raises(NewerFormat, match="upgrade byzflow"):
-            owner.load_state_dict({"format": formats.LIGHTNING + 1})
 
 
 @pytest.mark.medium

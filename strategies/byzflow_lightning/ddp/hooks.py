@@ -12,19 +12,15 @@ Method = Callable[..., Any]
 
 
 class Hook:
-    """Replacement for a method that calls `wrapper(method, *args)`.
+    """Replacement for a method that calls `wrapper(method, *args)`."""
 
-    Modules that versions 0.1 and 0.2 saved during `fit` call this class with `wrapper=None` when they are opened.
-    """
-
-    def __init__(self, owner: Any, name: str, wrapper: Method | None = None, instance_method: Any = None) -> None:
+    def __init__(self, owner: Any, name: str, wrapper: Method, *, instance_method: Any) -> None:
         """`instance_method` is the method that the owner had as an attribute, if it was not that of its class."""
         update_wrapper(self, instance_method or getattr(type(owner), name), updated=())
         self.owner, self.name, self.wrapper, self.instance_method = owner, name, wrapper, instance_method
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        original = self.get_original()
-        return original(*args, **kwargs) if self.wrapper is None else self.wrapper(original, *args, **kwargs)
+        return self.wrapper(self.get_original(), *args, **kwargs)
 
     def get_original(self) -> Any:
         if self.instance_method is not None:
@@ -91,7 +87,7 @@ def restore_attribute(owner: Any, name: str) -> None:
 def wrap_method(owner: Any, name: str, wrapper: Method) -> None:
     """Let a method of an object call `wrapper(method, *args)`, instead of an earlier wrapper."""
     unwrap_method(owner, name)
-    set_attribute(owner, name, Hook(owner, name, wrapper, vars(owner).get(name)))
+    set_attribute(owner, name, Hook(owner, name, wrapper, instance_method=vars(owner).get(name)))
 
 
 def get_unwrapped_method(owner: Any, name: str) -> Any:
@@ -105,9 +101,8 @@ def unwrap_methods(owner: Any) -> None:
 
 
 def unwrap_method(owner: Any, name: str) -> None:
-    if isinstance(hook := vars(owner).get(name), Hook):
+    if isinstance(vars(owner).get(name), Hook):
         restore_attribute(owner, name)
-        _undo_change(vars(owner), name, hook, hook.instance_method)  # a hook from an old file
 
 
 @contextmanager

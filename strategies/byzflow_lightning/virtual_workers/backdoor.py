@@ -11,10 +11,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.common.attributes import set_attributes
 from byzflow.errors import SpecError
 from byzflow.operators import Attack
 from byzflow.poisoning import PoisoningAttack
+from byzflow.upgrade.states import restore_state
 from byzflow_lightning.ddp.hooks import Method, wrap_method
 from byzflow_lightning.ddp.spawned_results import SpawnedAttribute, register_callback
 
@@ -38,8 +38,8 @@ class Trigger:
         self._key = register_callback(self)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        set_attributes(self, state)
-        self._key = register_callback(self, state.get("_key", ""))
+        restore_state(self, state)
+        self._key = register_callback(self, self._key)
 
     @property
     def max_value(self) -> float:

@@ -69,7 +69,6 @@ class CheckpointStates:
 
     def load_state_dict(self, state: Mapping[str, Any], aggregator: Operator) -> None:
         """Keep the states. The ranks' histories are dropped if the aggregator has no use for them."""
-        formats.check_version("the state of the aggregator", state.get("format", 0), formats.LIGHTNING)
         self.clear_backward_states()
         self._saved_aggregator = state["aggregator"]
         self.by_optimizer = list(map(dict, state["memories"]))

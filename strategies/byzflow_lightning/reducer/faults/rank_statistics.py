@@ -207,7 +207,7 @@ class RankStatistics:
             "the size of its gradient was {:.3g} times the median in one step, and none of another rank came near"
         )
         findings = []
-        for rank, ratios in vars(self).get("_waiting_jumps", {}).items():  # a pickle of 0.2 has none
+        for rank, ratios in self._waiting_jumps.items():
             if not self._is_common(rank, max(ratios)):
                 findings.append(Finding(rank, "jump", evidence.format(max(ratios)), CHECK_BATCH_AND_DEVICE))
         return findings

@@ -1,0 +1,6 @@
+"""The paths by which checkpoints of 0.13 name a `RobustGossip`. Lightning unpickles them without `byzflow.upgrade`."""
+
+from byzflow.verdicts import round_log, rounds
+from byzflow_lightning.gossip.callback import RobustGossip as RobustGossip
+
+vars(rounds)["RoundLog"] = round_log.RoundLog  # the callback's peer holds one
