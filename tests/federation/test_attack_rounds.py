@@ -226,7 +226,8 @@ from byzflow_flower import byzantine
 from byzflow_flower.mods import send
 
 {definitions}
-client, server = ClientApp(mods=[byzantine(send(Sleeper(f=1)), f=2)]), ServerApp()
+client = ClientApp(mods=[byzantine(send(Sleeper(f=1)), f=2)])
+server = ServerApp()
 
 
 @client.train()
