@@ -202,6 +202,7 @@ def run_gossip_training(attack):
         pytest.param(run_peers, id="peers"),
         pytest.param(partial(run_trainer, is_virtual=True), id="virtual workers"),
         pytest.param(partial(run_trainer, is_virtual=True, module=Overflowing), id="virtual workers that overflow"),
+        pytest.param(partial(run_trainer, is_virtual=True, module=Unfreezing), id="virtual workers that unfreeze"),
         pytest.param(run_gossip_training, id="gossip training"),
         pytest.param(partial(run_trainer, is_virtual=False), id="ddp", marks=pytest.mark.slow),
     ],
