@@ -1,1 +1,1 @@
-"""Code without knowledge of aggregation that all layers share: files, formats, operating systems and old names."""
+"""Code without knowledge of aggregation that all layers share: files, formats and operating systems."""

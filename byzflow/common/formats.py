@@ -23,7 +23,7 @@ FAULTS = 1
 MODEL = 1
 """The file of a trained model."""
 DESCRIPTION = 1
-"""The description of the data. Its JSON has no number in format 1, so that its digest stays that of version 0.2."""
+"""The description of the data. Its JSON has no number in format 1, so that stored digests stay valid."""
 
 
 def check_version(source: object, version: int, max_version: int) -> None:

@@ -8,12 +8,11 @@ from typing import Any
 
 from byzflow.peers.loop_peer import LoopContract
 from byzflow.peers.module_state import NameHashes
-from byzflow.peers.network.protocol import SPLIT_TERM, Contract
+from byzflow.peers.network.protocol import NAMES_TERM, Contract
 from byzflow.transport.handshake import OtherTerms
 
 log = getLogger("byzflow")
 CODE_BITS = {"int8": 8, "int4": 4}  # of each compression
-NAMES_TERM = SPLIT_TERM  # the only term that a peer of version 0.12 accepts without having it
 SWAPPED_BUFFERS = (
     "another peer has equal buffers in another order, and they are mixed by position: if training changes them, "
     "register them in sorted order"
@@ -36,7 +35,7 @@ class ModuleContract(LoopContract):
         ours = self.name_hashes
         theirs = NameHashes(*str(frame.body[3].get(NAMES_TERM, "")).split(" ", 2))
         is_comparable = ours.names == theirs.names or "" in (ours.names, theirs.names)
-        if not is_comparable or theirs.order in ("", ours.order):
+        if not is_comparable or theirs.order == ours.order:
             return node
         if theirs.loose_order != ours.loose_order:
             raise OtherTerms(

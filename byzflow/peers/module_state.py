@@ -32,7 +32,7 @@ class State(NamedTuple):
     """The other buffers of integers, in int64."""
 
     def list_vectors(self) -> list[Tensor]:
-        """Return what travels. Without integers, that is the message of version 0.13."""
+        """Return what travels."""
         return list(self) if len(self.integers) else [self.parameters, self.buffers]
 
 
@@ -89,11 +89,7 @@ class ModuleState:
             frozen.update(_convert_to_bytes(array))
         count = sum(shape.numel() for shape in self.layers.values())
         shapes = [tuple(shape) for shape in (*self.layers.values(), *self.buffer_shapes.values())]
-        architecture = f"{count} trainable, hash {compute_hash(shapes)}"
-        saved_names = set(map(strip_wrappers, self._module.state_dict()))
-        if self._integer_shapes or not saved_names.issuperset(map(strip_wrappers, self.buffer_shapes)):
-            # Earlier versions send such buffers otherwise, and show 40 characters of this value when they refuse it.
-            architecture = f"byzflow 0.14+, {count}, hash {compute_hash([shapes, self._list_integer_places()])}"
+        architecture = f"{count} trainable, hash {compute_hash([shapes, self._list_integer_places()])}"
         return {
             "the model's architecture": architecture,
             "the precision": str(self._dtype),

@@ -24,8 +24,8 @@ from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
 
 WIRE_VERSION = 1  # version of the messages on a link
-PROTOCOL = "0.1.0"
-"""The first version of byzflow that understands today's peers. Both sides send it, so they can upgrade one by one."""
+PROTOCOL = "0.16.0"
+"""Both sides send it, and refuse another one. It changes whenever the messages or the terms of a run do."""
 OPENING, READY = "handshake", "ready"
 OTHER_TERMS = 2  # the number of a refusal's frame, if the two sides' settings differ
 NONCE_BYTES = 16

@@ -35,7 +35,7 @@ HEARTBEAT_INTERVAL_S = 5.0
 SILENCE_TIMEOUT_S = 15.0
 MIN_BYTES_PER_S = 1 << 16  # a peer must reach this rate within a frame
 MIN_MEASURED_S = 1e-3
-LAST_HEARTBEAT = 1  # the number of a heartbeat that asks the other end to close the link; version 0.2 ignores it
+LAST_HEARTBEAT = 1  # the number of a heartbeat that asks the other end to close the link
 BUFFERS = BufferPool()
 
 

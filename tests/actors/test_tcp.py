@@ -23,6 +23,7 @@ from byzflow.actors import ActorPool, ActorPoolConfig, SubTask, resolve, spawn
 from byzflow.actors.conformance import CHECKS, Account, _run_check, echo
 from byzflow.actors.tcp import ActorServer, TcpBackend
 from byzflow.errors import ActorError, WireError, WorkerDied
+from byzflow.transport.handshake import PROTOCOL
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame
 from byzflow.transport.wire import PREFIX, Header, Limits
@@ -205,11 +206,11 @@ HOSTILE_BYTES: dict[str, Callable[[], bytes]] = {
     "shapes that do not fit": lambda: pack_raw_header([0, "x", 1, None, [["float32", [100], True, False]]], 64),
     "a strange dtype": lambda: pack_raw_header([0, "x", 1, None, [["object", [1], False, False]]], 64),
     "many dimensions": lambda: pack_raw_header([0, "x", 1, None, [["uint8", [1] * 99, True, False]]], 64),
-    "a replay": lambda: serialize_frame(Frame("handshake", 1, ["0.1.0", "w", "actors", 0.0, b"n"])) * 2,
+    "a replay": lambda: serialize_frame(Frame("handshake", 1, [PROTOCOL, "w", "actors", 0.0, b"n"])) * 2,
     "a frame from later": lambda: serialize_frame(
-        Frame("handshake", 1, ["0.1.0", "w", "actors", 0.0, b"n"]), sequence=5
+        Frame("handshake", 1, [PROTOCOL, "w", "actors", 0.0, b"n"]), sequence=5
     ),
-    "arrays before a handshake": lambda: serialize_frame(Frame("handshake", 1, ["0.1.0", torch.zeros(9)])),
+    "arrays before a handshake": lambda: serialize_frame(Frame("handshake", 1, [PROTOCOL, torch.zeros(9)])),
     "a gigabyte before a handshake": lambda: PREFIX.pack(b"bzf1", 10, 1 << 30),
     "an array that is not there": lambda: pack_raw_header([0, "x", 1, msgspec.msgpack.Ext(1, b"\x07"), []]),
     "an unknown extension": lambda: pack_raw_header([0, "x", 1, msgspec.msgpack.Ext(99, b"\x07"), []]),

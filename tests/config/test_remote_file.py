@@ -85,6 +85,8 @@ def test_a_file_of_byzpy_s_peers_is_a_mesh(tmp_path: Path) -> None:
     ("change", "reason"),
     [
         (("momentum", "momentun"), r"line 6: training.momentun:.*momentum"),
+        (("momentum: 0.9", "seed: 1"), r"line 6: training.seed: unknown key"),
+        (("server:", "metrics: rounds.csv\nserver:"), r"line 11: metrics: unknown key"),
         (("rounds: 50", "rounds: many"), r"line 3: training.rounds:.*int.*'many'"),
         (("rounds: 50", "rounds: -1"), r"line 3: training.rounds:.*>= 0.*-1"),
         (("learning_rate: 0.05", "learning_rate: 0"), r"line 5: training.learning_rate:.*> 0"),

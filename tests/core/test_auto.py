@@ -110,7 +110,8 @@ def test_commands_tell_of_auto() -> None:
         return result.output
 
     assert "byzflow show auto" in invoke_cli("list")
-    assert all(advised in json.loads(invoke_cli("show", "auto", "--json"))["text"] for advised in ADVISED.values())
+    text = json.loads(invoke_cli("show", "auto", "--json"))["text"]
+    assert [kind for kind, advised in ADVISED.items() if advised not in text] == ["ddp chain"]  # new runs refuse it
     assert SINGLE_CALL in invoke_cli("show", "auto")
     assert "adaptive_mean" in invoke_cli("theory", "auto", "--n", "10", "--f", "2")
     assert "screened_gossip" in invoke_cli("advise", "k_regular:4", "--nodes", "10", "--aggregator", "auto")

@@ -15,7 +15,7 @@ from byzflow import GossipPeer, make_verdict
 from byzflow.aggregation.common_numbers import compute_median_numbers
 from byzflow.errors import ActorError, ModelError
 from byzflow.peers.loop_peer import LoopContract, LoopPeer
-from byzflow.peers.module_state import ModuleState, compute_hash
+from byzflow.peers.module_state import ModuleState
 from tests.federation.loop_peers import WAIT_S, are_equal, flatten_model, run_sites, shift_model
 
 pytestmark = pytest.mark.medium
@@ -113,22 +113,16 @@ def test_an_array_that_cannot_be_mixed_is_named_and_may_be_local(kind):
         ModuleState(model)
 
 
-def test_only_integers_that_0_13_would_round_refuse_it():
-    model = nn.BatchNorm1d(2)
+def test_a_peer_whose_buffer_has_integers_is_refused_by_one_with_floats():
+    def make_contract(dtype):
+        model = nn.BatchNorm1d(2)
+        model.register_buffer("ids", torch.arange(2, dtype=dtype))
+        return LoopContract("", "", 9, terms=ModuleState(model).describe())
 
-    def register_at_0_13():
-        shapes = [tuple(array.shape) for array in (*model.parameters(), *model.buffers())]
-        terms = ModuleState(model).describe()
-        released = terms | {"the model's architecture": f"4 trainable, hash {compute_hash(shapes)}"}
-        return LoopContract("", "", 9, terms=released).check_registration(
-            LoopContract("", "", 9, terms=terms).make_registration(1)
-        )
-
-    assert register_at_0_13() == 1
-    assert len(ModuleState(model).read().list_vectors()) == 2
-    model.register_buffer("ids", torch.arange(2))
-    with pytest.raises(ActorError, match=r"byzflow 0\.14"):
-        register_at_0_13()
+    integers = make_contract(torch.int64)
+    assert integers.check_registration(make_contract(torch.int64).make_registration(1)) == 1
+    with pytest.raises(ActorError, match="architecture"):
+        make_contract(torch.float32).check_registration(integers.make_registration(1))
 
 
 @pytest.mark.parametrize("early", [(0, 1), (3, 4)], ids=["they listen", "they dial"])

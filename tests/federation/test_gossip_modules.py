@@ -14,7 +14,6 @@ from torch.nn.functional import mse_loss
 from byzflow import GossipPeer, ValidationLoss
 from byzflow.errors import ActorError, ArgumentError, FederationError, ModelError, SpecError
 from byzflow.peers.first_model import choose_first_state
-from byzflow.peers.loop_peer import LoopContract
 from byzflow.peers.module_contract import ModuleContract
 from byzflow.peers.module_state import ModuleState
 from tests.federation.loop_peers import WAIT_S, are_equal, make_addresses, run_sites, shift_model
@@ -270,8 +269,7 @@ def test_which_names_connect():
         return ModuleContract("GossipPeer", "", 40, name_hashes=module.hash_names())
 
     usual = make_contract("ab")
-    released = LoopContract("GossipPeer", "", 40)  # that of version 0.12
-    for other in released, replace(usual), make_contract("xy"), make_contract("acb", ["c.*"]):
+    for other in replace(usual), make_contract("xy"), make_contract("acb", ["c.*"]):
         assert usual.check_registration(other.make_registration(1)) == 1
         assert other.check_registration(usual.make_registration(1)) == 1
     with pytest.raises(ActorError, match="local"):

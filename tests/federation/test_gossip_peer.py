@@ -2,7 +2,6 @@
 
 import logging
 import math
-import pickle
 import signal
 import subprocess
 import sys
@@ -15,7 +14,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from byzflow import GossipPeer, make_verdict
+from byzflow import GossipPeer, make_verdict, upgrade
 from byzflow.errors import FederationError, ModelError, QuorumLost, SpecError
 from byzflow.peers.loop_peer import LoopPeer
 from byzflow.peers.module_state import ModuleState
@@ -202,7 +201,8 @@ def test_wrong_arguments_are_refused_before_any_connection(options, message):
 
 def test_a_pickled_peer_of_0_12_keeps_its_verdict_and_joins_again():
     """Version 0.12.0 wrote it after three rounds, in which peer 2 sent NaN."""
-    peer = pickle.loads((ROOT / "tests" / "data" / "inputs" / "gossip_peer_0.12.pickle").read_bytes())
+    with (ROOT / "tests" / "data" / "inputs" / "gossip_peer_0.12.pickle").open("rb") as file:
+        peer = upgrade.load(file)
     verdict = make_verdict(peer)
     assert verdict.last_round == 3
     assert [(finding.participant, finding.kind) for finding in verdict.findings] == [("node 2", "rejected")]

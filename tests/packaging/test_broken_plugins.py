@@ -55,7 +55,7 @@ def test_a_valid_test_plugin_is_listed(temp_site_packages: Path) -> None:
             make_plugin_source("acme", hook="byzflow_agregators"),
             ("acme-rules", "no such hook", "did you mean byzflow_aggregators"),
         ),
-        (make_plugin_source("krum"), ("byzflow_aggregators", "acme-rules", "both claim", "'krum'")),
+        (make_plugin_source("krum"), ("acme-rules", "hides byzflow's own 'krum'")),
         (make_plugin_source(""), ("acme-rules", "with a name")),
         (make_plugin_source("acme").replace("[Rule]", "Rule"), ("acme-rules",)),
         (make_plugin_source("acme").replace("[Rule]", "[Rule()]"), ("acme-rules",)),
@@ -109,11 +109,10 @@ def test_a_disabled_plugin_is_not_imported(temp_site_packages: Path, monkeypatch
     assert "krum" in result.stdout
 
 
-def test_aliases_of_a_name_claimed_twice_work(temp_site_packages: Path) -> None:
+def test_a_plugin_hides_an_operator_of_byzflow(temp_site_packages: Path) -> None:
     install_plugin(temp_site_packages, "acme-rules", make_plugin_source("krum"))
     assert_list_command_warns("acme-rules", "'krum'")
-    with pytest.raises(UnknownOperator, match=r"unknown operator 'krum'.*acme-rules.* both claim"):
-        byzflow.parse("krum", f=1)
+    assert byzflow.installed().find("krum").package == "acme-rules"
     assert byzflow.parse("median")
 
 

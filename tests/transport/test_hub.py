@@ -17,6 +17,7 @@ import pytest
 
 from byzflow.errors import ActorError, LinkClosed, WireError
 from byzflow.transport import socket_link
+from byzflow.transport.handshake import PROTOCOL
 from byzflow.transport.hub import Hub, Unreachable, iter_backoff_delays
 from byzflow.transport.link import Frame
 from byzflow.transport.quota import Accounts, Budget
@@ -71,7 +72,7 @@ def test_a_clock_that_is_wrong_is_seen_and_one_that_is_no_number_does_not_matter
         async with Hub(LOOPBACK_URL, recorder) as hub:
             for clock in (time.time() + 3600.0, float("nan"), 1e308):
                 _, writer = await asyncio.open_connection(hub.host, hub.port)
-                writer.write(serialize_frame(Frame("handshake", 1, ["0.1.0", f"{clock}", "actors", clock, b"n"])))
+                writer.write(serialize_frame(Frame("handshake", 1, [PROTOCOL, f"{clock}", "actors", clock, b"n"])))
                 await wait_until(lambda: hub.links)
                 link = hub.links[next(iter(hub.links))][0]
                 await wait_until(lambda link=link: link.said)

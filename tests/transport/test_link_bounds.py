@@ -13,6 +13,7 @@ import pytest
 from byzflow.errors import ActorError, LinkClosed, WireError
 from byzflow.transport import arena, handshake, hub, memory_link, quota, socket_link
 from byzflow.transport.buffers import MIN_POOLED_BYTES, BufferPool
+from byzflow.transport.handshake import PROTOCOL
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame, MemoryLink
 from byzflow.transport.strangers import IncomingHandshake, PendingHandshakes
@@ -187,10 +188,10 @@ def test_a_failed_or_replaced_tls_handshake_gets_no_link(error, reasons):
 @pytest.mark.parametrize(
     ("protocol", "purpose", "certificate_error", "echo", "reason"),
     [
-        ("0.1.9", "actors", "", b"another", "second frame"),
-        ("0.2.0", "actors", "", b"", "versions differ"),
-        ("0.1.0", "federation", "", b"", "serves 'actors'"),
-        ("0.1.0", "actors", "has expired", b"", "has expired"),
+        (f"{PROTOCOL}9", "actors", "", b"another", "second frame"),
+        ("0.1.0", "actors", "", b"", "versions differ"),
+        (PROTOCOL, "federation", "", b"", "serves 'actors'"),
+        (PROTOCOL, "actors", "has expired", b"", "has expired"),
     ],
 )
 def test_a_wrong_handshake_is_not_served(protocol, purpose, certificate_error, echo, reason):
@@ -208,7 +209,7 @@ def test_a_wrong_handshake_is_not_served(protocol, purpose, certificate_error, e
 def test_a_recorded_answer_to_a_handshake_is_refused():
     async def run():
         link, server = MemoryLink.pair()
-        await server.send(Frame("handshake", 1, ["0.1.0", 0.0, bytes(16), b"nonce"]))
+        await server.send(Frame("handshake", 1, [PROTOCOL, 0.0, bytes(16), b"nonce"]))
         await handshake.send_handshake(link, "name", "actors")
 
     with pytest.raises(ActorError, match="another connection's"):
@@ -426,7 +427,7 @@ def test_a_valid_handshake_sets_the_limits_and_notes_the_skew_of_the_clock(clock
         caller, link = MemoryLink.pair()
         link.certificate_error = ""
         accepting = asyncio.create_task(handshake.accept_handshake(link, ["actors"], Limits(dims=1)))
-        await caller.send(Frame("handshake", 1, ["0.1.0", "n" * 99, "actors", clock, b"nonce"]))
+        await caller.send(Frame("handshake", 1, [PROTOCOL, "n" * 99, "actors", clock, b"nonce"]))
         await caller.send(Frame("ready", 1, (await caller.recv()).body[-1]))
         await accepting
         return link.said, link.skew, link.limits

@@ -93,7 +93,7 @@ class RoundFile:
         self._is_open = True
         may_extend = extend and self.path.is_file()
         columns = ("round", "seconds", *COUNTS, *self._metrics, "time")
-        if table and self._file.tell():  # an earlier release, or other metrics, made the file's columns
+        if table and self._file.tell():  # other metrics may have made the file's columns
             with self.path.open(encoding="utf-8", newline="") as existing:
                 rows = csv.DictReader(existing)
                 columns = tuple(rows.fieldnames or ())

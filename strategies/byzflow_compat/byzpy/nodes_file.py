@@ -1,6 +1,6 @@
 """Translation of ByzPy's file for a remote parameter server, or for peers, to byzflow's keys.
 
-The keys that ByzPy does not have come from earlier releases of byzflow, whose `byzflow node` read such files.
+It adds only `aggregation.f`, the `name` and `keys` of each certificate, and some sections of byzflow.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from byzflow_compat.red import red_config
 
 BYZFLOW_SECTIONS = ("federation", "data", "model", "attack", "metrics")
 """Sections of byzflow that such a file may also have."""
+PATIENCE_S = 300.0
 Count = Annotated[int, Meta(ge=1)]
 Index = Annotated[int, Meta(ge=0)]
 Port = Annotated[int, Meta(ge=1, le=65535)]
@@ -28,14 +29,6 @@ class Training(msgspec.Struct, frozen=True):
     batch_size: Count = 64
     learning_rate: Annotated[float, Meta(gt=0)] = 0.05
     momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.9
-    seed: Index | None = None
-    dataset: str | None = None
-    model: str | None = None
-    partition: str | None = None
-    quorum: Count | None = None
-    deadline: float | None = None
-    patience: float = 300.0
-    evaluate_every: Index | None = None
 
 
 class Aggregation(msgspec.Struct, frozen=True):
@@ -65,15 +58,8 @@ class Member(msgspec.Struct, frozen=True):
     data_shard: Index | None = None
     attack_scale: float = -1.0
     bind_host: str = "0.0.0.0"
-    attack: str | None = None
     name: str = ""
     keys: str | None = None
-
-
-class Checkpoint(msgspec.Struct, frozen=True):
-    path: str
-    every: Count = 1
-    resume: bool = True
 
 
 class NodesFile(msgspec.Struct, frozen=True):
@@ -82,9 +68,6 @@ class NodesFile(msgspec.Struct, frozen=True):
     server: Server | None = None
     workers: tuple[Member, ...] = ()
     nodes: tuple[Member, ...] = ()
-    run: str | None = None
-    topology: str = "mesh"
-    checkpoint: Checkpoint | None = None
 
 
 def recognises(data: Mapping[str, Any]) -> bool:
@@ -97,10 +80,8 @@ def translate(data: Mapping[str, Any], path: str | Path, note: Callable[[str], N
 
     `note` is called for keys without an effect. Raises SpecError, with line and key, for values that are not valid.
     """
-    sections = _read_byzflow_sections(data)
-    file = convert_to_struct(
-        {key: value for key, value in data.items() if key not in BYZFLOW_SECTIONS}, NodesFile, Path(path)
-    )
+    sections = {key: dict(data[key]) for key in BYZFLOW_SECTIONS if isinstance(data.get(key), Mapping)}
+    file = convert_to_struct({key: value for key, value in data.items() if key not in sections}, NodesFile, Path(path))
     group = "workers" if file.workers else "nodes"
     members = file.workers or file.nodes
     _check_members(file, group, members, path, note)
@@ -114,26 +95,11 @@ def translate(data: Mapping[str, Any], path: str | Path, note: Callable[[str], N
     if group == "nodes" or any(node.name or node.keys for node in members):
         names = ("host", "port", "bind_host", "name", "keys") if group == "nodes" else ("name", "keys")
         config["nodes"]["addresses"] = {node.id: {name: getattr(node, name) for name in names} for node in members}
-    if file.checkpoint is not None:
-        config["federation"] |= {
-            "checkpoint": file.checkpoint.path,
-            "checkpoint_every": file.checkpoint.every,
-            "resume": file.checkpoint.resume,
-        }
     for section, values in sections.items():
         config[section] = config.get(section, {}) | values
     if "name" not in config["model"]:
         note("the file names no model, and ByzPy's SmallCNN is not built in: for it, set model.name to module:attr")
     return config
-
-
-def _read_byzflow_sections(data: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    sections = {
-        key: dict(value) for key, value in data.items() if key in BYZFLOW_SECTIONS and isinstance(value, Mapping)
-    }
-    if isinstance(data.get("metrics"), str):
-        sections["metrics"] = {"file": data["metrics"]}
-    return sections
 
 
 def _check_members(
@@ -153,22 +119,15 @@ def _check_members(
 def _translate_training(file: NodesFile, group: str, members: tuple[Member, ...]) -> dict[str, Any]:
     byzantine = [node.id for node in members if node.type == "byzantine"]
     training, count = file.training, len(members)
-    topology, exchange = ("star", "gradients") if group == "workers" else (file.topology, "")
+    topology, exchange = ("star", "gradients") if group == "workers" else ("mesh", "")
     shards = {node.id: node.data_shard % count for node in members if node.data_shard is not None}
-    attacks = {node.id: node.attack or f"ipm(tau={-node.attack_scale})" for node in members}
+    attacks = {node.id: f"ipm(tau={-node.attack_scale})" for node in members}
     return {
-        "federation": {
-            "topology": topology,
-            "exchange": exchange,
-            "rounds": training.rounds,
-            "patience": training.patience,
-            **_drop_none(name=file.run, seed=training.seed, quorum=training.quorum, deadline=training.deadline),
-        },
+        "federation": {"topology": topology, "exchange": exchange, "rounds": training.rounds, "patience": PATIENCE_S},
         "nodes": {"count": count, "byzantine": byzantine},
         "training": {"lr": training.learning_rate, "momentum": training.momentum, "batch_size": training.batch_size},
-        "data": {"shards": shards, **_drop_none(name=training.dataset, partition=training.partition)},
-        "model": _drop_none(name=training.model),
-        "metrics": _drop_none(every=training.evaluate_every),
+        "data": {"shards": shards},
+        "model": {},
         "attack": {"name": attacks, "knowledge": "own"},
     }
 
@@ -180,10 +139,6 @@ def _warn_of_too_many_attackers(config: Mapping[str, Any], note: Callable[[str],
         attackers = f"{len(byzantine)} of the {count} workers are byzantine"
         needed = f"use {2 * len(byzantine) + 1} workers or more, and aggregation.f = {len(byzantine)}"
         note(f"warning: {attackers}, and {config['aggregation']['aggregator']} withstands {f}: {needed}")
-
-
-def _drop_none(**values: Any) -> dict[str, Any]:
-    return {name: value for name, value in values.items() if value is not None}
 
 
 def choose_default_data(root: str | Path) -> list[str]:

@@ -13,8 +13,6 @@ from byzflow.config.typed_file import read_config_file
 from byzflow.errors import SpecError
 from byzflow_compat.byzpy.nodes_file import choose_default_data
 
-DATA_KEYS = (("data", "name"), ("training", "dataset"))
-
 
 @click.command(name="ps_node.py")
 @click.option("--config", type=click.Path(path_type=Path), required=True, help="The file of all nodes, YAML or JSON.")
@@ -56,9 +54,9 @@ def command(
     if id is not None and id not in ids:
         raise SpecError(f"no id {id} among the nodes of the file: it has {', '.join(map(str, ids)) or 'none'}")
     overrides = [f"data.root={data_root}"]
-    if not any(isinstance(file.get(key), dict) and name in file[key] for key, name in DATA_KEYS):
+    if not isinstance(file.get("data"), dict) or "name" not in file["data"]:
         overrides += choose_default_data(data_root)
-    if keys is not None and role != "peer":  # earlier releases called them so
+    if keys is not None and role != "peer":  # stored certificates may have these names
         old = [worker for worker in ids if (keys / "trusted" / f"worker-{worker}.crt").exists()]
         overrides += [f"nodes.addresses.{worker}.name=worker-{worker}" for worker in old]
     if rounds is not None:
