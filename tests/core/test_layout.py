@@ -19,7 +19,7 @@ LAYER_ORDERS = {
     "byzflow.federation": "site_metrics attack_inputs nodes poisoning_node rounds round_report clusters "
     "programs runtime",
     "byzflow_flower": "internals arrays audit robust mods grids digits",
-    "byzflow_lightning": "deprecated old_pickles internals reducer packages batches",
+    "byzflow_lightning": "internals reducer packages batches",
 }
 CORE_FRAMEWORKS = {"flwr", "lightning", "pytorch_lightning"}
 MAX_STATEMENTS = 430

@@ -40,6 +40,10 @@ OWN_PRIVATE_NAMES = {
     "byzflow.aggregation.server_loss": {"_allows_loss_test"},
     "byzflow.aggregation.round_runner": {"_effect_state", "_raised_f_state"},
     "byzflow.aggregation.server_round": {"_raised_f_state", "_stretch_state"},
+    "byzflow.aggregation.pickles": {"_loss_check", "_monitor", "_own_state", "_standings"},  # parts that it packs
+    "byzflow_flower.robust.pickles": {
+        "_changes", "_kept_reports", "_model", "_noise", "_participants", "_repeats", "_strategy",
+    },
     "byzflow.aggregation.loss_calls": {"_loss_check"},  # of RoundRunner
     "byzflow.engine.screening": {"_follows_filters"},
     "byzflow.registry.auto": {"_follows_filters"},
@@ -84,7 +88,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow_lightning.reducer.robust_reducer": {"_aggregate_in"},  # a key of its pickles
     "byzflow.peers.attacked_peer": {"_runner"},  # of its ServerMixer
     "byzflow_lightning.attacks.buckets": {"_wrap_reduction"},  # of RobustReducer
-    "byzflow_lightning.attacks.ddp": {"_failures"},  # of the robust strategy
+    "byzflow_lightning.attacks.ddp": {"_failures", "_trigger_state"},  # of the robust strategy, and of its pickles
     "byzflow.peers.mixer": {"_describe_operator", "_runner", "_buffer_names"},  # of its base class
     "byzflow.federation.rounds.aggregation": {"_loss_check"},  # of its own copy
     # Of byzflow's RobustReducer, and of its audit
@@ -149,7 +153,7 @@ def list_private_name_entries(internals_module):
 @pytest.mark.timeout(300)  # it parses the whole source, also for the tests after it
 def test_no_other_file_uses_a_private_name_of_a_library():
     sources = read_sources()
-    upgrades = {module for module in sources if re.search("upgrade|old_pickles|renamed", module)}  # they name old parts
+    upgrades = {module for module in sources if "upgrade" in module.split(".")}  # they name old parts
     assert find_foreign_names(sources, sources.keys() - set(INTERNALS_MODULES) - upgrades) == {}
 
 

@@ -49,7 +49,7 @@ def test_a_registration_must_match_in_each_part(body, reason):
 
 @pytest.mark.parametrize(
     ("hashes", "outcome"),
-    [("a b c", ""), ("x y z", ""), ("a  ", ""), ("a y c", "warning"), ("a y z", "error"), (" y z", "error")],
+    [("a b c", ""), ("x y z", ""), ("a  ", "error"), ("a y c", "warning"), ("a y z", "error"), (" y z", "error")],
 )
 def test_equal_layers_in_another_order_are_refused(hashes, outcome, caplog):
     ours, theirs = (ModuleContract("run", "", 3, name_hashes=NameHashes(*x.split(" "))) for x in ("a b c", hashes))

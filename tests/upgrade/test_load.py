@@ -44,6 +44,8 @@ def test_each_row_leads_to_a_class_or_module_of_today(package):
 
 
 def test_a_class_is_found_by_its_old_path():
+    with pytest.raises(ModuleNotFoundError):
+        pickle.loads(OLD_CLASS)
     assert load(OLD_CLASS) is Supervision
     assert load(b"cbyzflow.errors\nGraphCycle\n.") is GraphError
     assert load(b"cbyzflow.errors\nKeyFault\n.") is ActorError

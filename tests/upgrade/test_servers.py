@@ -58,6 +58,16 @@ def test_a_state_continues_with_vetted_mean(version, aggregator):
     check_resumed(server)
 
 
+@pytest.mark.parametrize("version", [*VERSIONS[:-1], "0.12.0", "0.13.0"])
+def test_plain_pickle_refuses_an_old_server_at_once(version):
+    """So no subclass can load one without its conversion."""
+    data = (
+        read_servers(version)["auto"]["pickle"] if version in VERSIONS else (SAVED / f"{version}.pickle").read_bytes()
+    )
+    with pytest.raises(AttributeError, match=r"Can't get attribute .* 'byzflow"):
+        pickle.loads(data)
+
+
 def test_another_aggregator_is_told_the_successor():
     with pytest.raises(CheckpointError, match=r"belongs to vetted_mean\(f=1\)"):
         byzflow.RobustServer("median", f=1).load_state_dict(read_servers("0.15.0")["validated_mean"]["state"])
