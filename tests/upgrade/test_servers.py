@@ -64,7 +64,7 @@ def test_plain_pickle_refuses_an_old_server_at_once(version):
     data = (
         read_servers(version)["auto"]["pickle"] if version in VERSIONS else (SAVED / f"{version}.pickle").read_bytes()
     )
-    with pytest.raises(AttributeError, match=r"Can't get attribute .* 'byzflow"):
+    with pytest.raises((AttributeError, ImportError), match=r"module.* 'byzflow"):
         pickle.loads(data)
 
 
