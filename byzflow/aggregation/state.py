@@ -21,7 +21,7 @@ from torch import Tensor
 
 from byzflow.common import formats
 from byzflow.common.numerics import view_as_bytes
-from byzflow.common.output_files import link_or_copy, set_mode
+from byzflow.common.output_files import link_or_copy, replace_through, set_mode
 from byzflow.common.run_folder import open_scratch_folder
 from byzflow.common.system import sync_folder
 from byzflow.engine.extras import PerRow
@@ -35,7 +35,7 @@ TENSOR, ARRAY, NODES = "$tensor", "$array", "$nodes"
 VECTORS = "$vectors"
 # More vectors share one tensor, since each tensor takes up to 300 bytes of its own.
 MAX_SEPARATE_VECTORS = 2000
-# The first format joined the parts of a tensor's name with this.
+# It joins the parts of a name in a checkpoint without metadata.
 SEPARATOR = "\x1f"
 
 
@@ -114,16 +114,14 @@ def write_tensors(path: Path, tensors: dict[str, Tensor], meta: dict[str, str], 
     from safetensors.torch import save_file
 
     with open_scratch_folder(path) as scratch:
-        temporary, backup = scratch / path.name, get_previous_path(scratch / path.name)
-        temporary.touch()
-        mode = temporary.stat().st_mode  # as the umask has it; safetensors makes files that only their owner reads
-        save_file(tensors, temporary, meta)
-        if not keep:  # checkpoints stay private
-            set_mode(temporary, mode)
-        with temporary.open("rb+") as handle:  # Windows syncs only what may be written
-            os.fsync(handle.fileno())
-        has_backup = keep and link_or_copy(path, backup)
-        temporary.replace(path)
+        backup = get_previous_path(scratch / path.name)
+        with replace_through(scratch / path.name, path) as temporary:
+            temporary.touch()
+            mode = temporary.stat().st_mode  # as the umask has it; safetensors makes files that only their owner reads
+            save_file(tensors, temporary, meta)
+            if not keep:  # checkpoints stay private
+                set_mode(temporary, mode)
+            has_backup = keep and link_or_copy(path, backup)
         if has_backup:
             backup.replace(get_previous_path(path))
     sync_folder(path.parent)
@@ -162,8 +160,10 @@ def read_state_file(path: Path) -> dict[str, Any]:
     except (OSError, SafetensorError) as error:
         raise CheckpointError(f"{path} is not a checkpoint: {error}") from None
     if not meta and any(SEPARATOR in name for name in tensors):
+        from byzflow.upgrade.checkpoints import decode_bare_tensors
+
         with as_checkpoint_error(path):
-            return _decode_first_format(tensors)
+            return decode_bare_tensors(tensors)
     kind, _, number = str(meta.get("format")).rpartition(" ")
     if kind != FORMAT.rpartition(" ")[0] or not number.isdecimal() or "tree" not in meta:
         raise CheckpointError(f"{path} is not a checkpoint of byzflow: its format is {meta.get('format')!r}")
@@ -257,21 +257,6 @@ def _decode_tree(value: Any, tensors: Mapping[str, Tensor]) -> Any:
         case dict():
             return {key: _decode_tree(child, tensors) for key, child in value.items()}
     return value
-
-
-def _decode_first_format(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
-    """Return the state in the first format, in which the name of a tensor says where it belongs."""
-    state: dict[str, Any] = {}
-    for key, tensor in tensors.items():
-        name, node, kind, leaf = key.split(SEPARATOR)
-        value = tensor.numpy() if kind == ARRAY[1:] else tensor if kind == TENSOR[1:] else tensor.item()
-        parent: dict[Any, Any] = state.setdefault(name, ByNode()) if node else state
-        slot: int | str = int(node) if node else name
-        if leaf:
-            parent.setdefault(slot, {})[leaf] = value
-        else:
-            parent[slot] = value
-    return state
 
 
 def hash_tensors(arrays: Mapping[str, Tensor], text: str = "") -> str:

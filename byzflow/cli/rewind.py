@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -80,31 +80,16 @@ def _read_history(checkpoint: Path) -> SuspectHistory:
     """Return the suspects and exclusions in the newest readable checkpoint with notes."""
     from byzflow.aggregation.kept_checkpoints import NOTES, list_kept_rounds, read_suspect_history
     from byzflow.aggregation.state import as_checkpoint_error, read_state_file
+    from byzflow.upgrade.checkpoints import rebuild_suspect_history
     from byzflow.verdicts.suspect_history import SuspectHistory
 
     for file in (checkpoint, *reversed(list_kept_rounds(checkpoint).values())):
         with suppress(CheckpointError), as_checkpoint_error(file):
             saved = read_state_file(file)
             if NOTES in saved:
-                return read_suspect_history(saved) or _rebuild_old_history(saved, checkpoint)
+                history = read_suspect_history(saved)
+                return history or rebuild_suspect_history(saved, _read_run(saved[NOTES], checkpoint), click.echo)
     return SuspectHistory()
-
-
-def _rebuild_old_history(saved: Mapping[str, Any], checkpoint: Path) -> SuspectHistory:
-    """Return the history of a checkpoint of version 0.4: from the run's rounds, or else from its last evidence."""
-    from byzflow.aggregation.kept_checkpoints import NOTES
-    from byzflow.verdicts.rounds import name_node
-    from byzflow.verdicts.suspect_history import Suspect, SuspectHistory
-
-    run = _read_run(saved[NOTES], checkpoint)
-    if run is not None:
-        return SuspectHistory.from_rounds(run.rounds)
-    click.echo("A checkpoint of byzflow 0.4 does not record exclude_nodes: keep the ids that your run has there.")
-    history = SuspectHistory()
-    for node, evidence in saved.get("kept", saved)["memory"].get("node evidence", {}).items():
-        if evidence.get("is_suspect"):
-            history.suspects[str(node)] = Suspect(name_node(node), int(saved["rounds"]), clean_round=None)
-    return history
 
 
 def _print_rounds(checkpoint: Path) -> None:

@@ -6,7 +6,8 @@ import json
 import os
 import re
 import shutil
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from io import FileIO
 from itertools import count
 from logging import getLogger
@@ -30,7 +31,7 @@ PATTERN_BY_KIND = {
     "faults of ranks": rb'"record": ?"fault|\A\{"record":"?\w*\Z',
     "a page of byzflow": rb'\A<!doctype html><html lang="en"><meta charset="utf-8"><(meta name|title)',
 }
-"""Each pattern is found near the start of the files of its kind, of all releases."""
+"""Each pattern is found near the start of the files of its kind."""
 
 
 def check_kind(path: str | Path, kind: str) -> None:
@@ -56,12 +57,20 @@ def replace_file(path: Path, content: str | bytes, temporary_name: str = "", is_
         return
     path = path.resolve()
     temporary = path.with_name(temporary_name or f".{path.name}.new")  # it replaces the file of a killed process
+    with replace_through(temporary, path), open(temporary, "wb", opener=open_private if is_private else None) as file:
+        if path.exists():
+            copy_mode(path, temporary)
+        file.write(data)
+
+
+@contextmanager
+def replace_through(temporary: Path, path: Path) -> Iterator[Path]:
+    """Let the block write `temporary`, and rename it to `path` once it is on the disk. After an error, remove it."""
+    temporary.unlink(missing_ok=True)
     try:
-        temporary.unlink(missing_ok=True)
-        with open(temporary, "wb", buffering=0, opener=open_private if is_private else None) as file:
-            if path.exists():
-                copy_mode(path, temporary)
-            append_bytes(file, data)
+        yield temporary
+        with temporary.open("rb+", buffering=0) as file:  # Windows syncs only what may be written
+            append_bytes(file, b"")
         temporary.replace(path)
     finally:
         temporary.unlink(missing_ok=True)

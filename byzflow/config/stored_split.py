@@ -42,7 +42,7 @@ def make_split_metadata(
     metadata = {}
     if config.data.split != "rows" and may_have_people(config, description):
         metadata[SPLIT] = "person"
-    if _is_folder(config):
+    if is_folder(config):
         metadata[TEST_FILES] = "false" if config.data.test_files is False else "true"
     return metadata
 
@@ -51,7 +51,7 @@ def keep_split(config: Config, stored: Mapping[str, str] | None, description: De
     """Return the configuration with the split with which its run began. `stored` is the checkpoint's metadata."""
     if not has_data_files(config):
         return config
-    if stored is not None and _is_folder(config):
+    if stored is not None and is_folder(config):
         config = _keep_test_files(config, stored)
     data = config.data
     if agrees_on_description(config):  # workers have no checkpoint, but the server sends them its description
@@ -78,8 +78,7 @@ def _shows_split_of_rows(config: Config, description: Description) -> bool:
 
 
 def _keep_test_files(config: Config, stored: Mapping[str, str]) -> Config:
-    # Without the entry, the run is of 0.15 or before. Test files then counted only beside files named "train".
-    had_test_files = stored[TEST_FILES] == "true" if TEST_FILES in stored else not _has_unpaired_test_files(config)
+    had_test_files = stored[TEST_FILES] == "true"
     if config.data.test_files not in (None, had_test_files):
         raise SpecError(
             f"data.test_files: the checkpoint has {str(had_test_files).lower()}: remove this key, or do not resume"
@@ -92,37 +91,27 @@ def resolve_split_settings(config: Config, table: Mapping[str, Any]) -> dict[str
     settings = dict(table)
     if config.data.person is None:
         settings.pop("split", None)
-        if _holds_out_recognized_people(config):
+        if holds_out_recognized_people(config):
             settings["split"] = "person"
     settings.pop("test_files", None)
     uses_test_files = config.data.test_files is not False
-    if uses_test_files == _has_unpaired_test_files(config):  # in the other cases, the run is that of 0.15
+    if uses_test_files == finds_unpaired_test_files(config):  # in the other cases, the key changes nothing
         settings["test_files"] = uses_test_files
     return settings
 
 
-def apply_earlier_split(config: Config) -> Config:
-    """Return the configuration with the split that it had up to 0.15."""
-    data = config.data
-    if data.test_files is None and _has_unpaired_test_files(config):
-        config = replace_keys(config, "data", test_files=False)
-    if data.split is None and _holds_out_recognized_people(config):
-        config = replace_keys(config, "data", split="rows")
-    return config
+def is_folder(config: Config) -> bool:
+    return config.data._reader is None and is_data_path(config.data.name) and Path(config.data.name).is_dir()
 
 
-def _is_folder(config: Config) -> bool:
-    return config.data.reader is None and is_data_path(config.data.name) and Path(config.data.name).is_dir()
+def finds_unpaired_test_files(config: Config) -> bool:
+    return is_folder(config) and has_unpaired_test_files(Path(config.data.name), str(config.data.label or ""))
 
 
-def _has_unpaired_test_files(config: Config) -> bool:
-    return _is_folder(config) and has_unpaired_test_files(Path(config.data.name), str(config.data.label or ""))
-
-
-def _holds_out_recognized_people(config: Config) -> bool:
+def holds_out_recognized_people(config: Config) -> bool:
     """Return whether a run splits by a column that only its name shows to be the person. False if its data fail."""
     data = config.data
-    if data.person is not None or data.reader is not None or not is_data_path(data.name):
+    if data.person is not None or data._reader is not None or not is_data_path(data.name):
         return False
     try:
         options = make_read_options(config)

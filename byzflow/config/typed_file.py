@@ -91,9 +91,10 @@ def format_key_path(keys: Sequence[Key]) -> str:
 
 @cache
 def get_fields(annotation: Any) -> dict[str, msgspec.structs.FieldInfo]:
-    """Return the fields of a struct by their names in files, or nothing for other types."""
+    """Return the public fields of a struct by their names in files, or nothing for other types."""
     struct = _find_struct(annotation)
-    return {} if struct is None else {field.encode_name: field for field in msgspec.structs.fields(struct)}
+    fields = () if struct is None else msgspec.structs.fields(struct)
+    return {field.encode_name: field for field in fields if not field.encode_name.startswith("_")}
 
 
 def _check_depth(data: Any, path: Path) -> None:

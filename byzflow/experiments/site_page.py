@@ -16,7 +16,7 @@ from byzflow.errors import sanitize_line
 from byzflow.experiments.page import render_head
 from byzflow.experiments.verdict_page import draw_curve, render_validation_loss
 from byzflow.verdicts.evaluations import EXAMPLES
-from byzflow.verdicts.evidence import DISAGREES, FILTERED, PREVALENCE, SENTENCES, Source, read_old_source
+from byzflow.verdicts.evidence import DISAGREES, FILTERED, PREVALENCE, SENTENCES, Source, infer_source
 from byzflow.verdicts.findings import join_texts, judge_participants
 from byzflow.verdicts.identities import collect_reported_ids
 from byzflow.verdicts.participants import (
@@ -145,7 +145,7 @@ def _read_evidence(round: Round, site: str) -> tuple[str, str] | None:
         return Source.VALIDATION, rise[0]
     if site in round.filtered:
         return Source.OTHER, f"a filter {FILTERED}"
-    source = round.sources.get(site) or read_old_source(text)
+    source = round.sources.get(site) or infer_source(text)
     if "times the median loss" in text:  # as a weak finding, it has no source of its own
         source = Source.LOSS_RATIO
     return source, SITE_EVIDENCE.get(source, SITE_EVIDENCE[Source.OTHER])

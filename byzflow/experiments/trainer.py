@@ -17,7 +17,6 @@ from typing import Any, TypeVar
 
 import torch
 
-from byzflow.actors.backend import make_task_pool
 from byzflow.actors.calls import await_shielded, task_group
 from byzflow.actors.cuda import MAX_JOBS_ON_GPU
 from byzflow.actors.data_folders import get_data_folders, is_inside, require_readable
@@ -136,7 +135,7 @@ async def await_with_grace(work: Coroutine[Any, Any, T]) -> T:
 
 async def start_pool(on: str, jobs: int | None, max_workers: int, options: Mapping[str, Any]) -> Tasks:
     """Start at most `max_workers` workers. A scheduler needs none. Where no process can start, they are threads."""
-    if (tasks := make_task_pool(resolve(on, **options), jobs)) is not None:
+    if (tasks := resolve(on, **options).tasks(jobs)) is not None:
         return tasks
     jobs = min(jobs or count_processors(), max_workers)
     pool = ActorPool(ActorPoolConfig(on, jobs, options=dict(options)))

@@ -14,9 +14,10 @@ from byzflow.cli import group
 from byzflow.config import config
 from byzflow.config.resolved import Resolved
 from byzflow.errors import SpecError
-from byzflow.experiments.plan import find_earlier_translation, read_plan
+from byzflow.experiments.plan import read_plan
 from byzflow.experiments.report import build_tables
 from byzflow.experiments.trainer import train
+from byzflow.upgrade.sweeps import find_earlier_translation
 from byzflow_compat import byzfl
 from tests.config.images import write_mnist
 

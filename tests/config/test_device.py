@@ -11,7 +11,7 @@ from byzflow.cli import group
 from byzflow.config import config, device, schemas
 from byzflow.errors import SpecError
 from byzflow.experiments import trainer
-from byzflow.experiments.identity import compute_run_ids
+from byzflow.experiments.identity import compute_run_id
 from byzflow.experiments.plan import read_plan
 from byzflow.experiments.store import Store
 
@@ -53,7 +53,7 @@ def test_a_sweep_is_checked_without_its_device_and_has_one(tmp_path):
     path = write_config(tmp_path, RUN_CONFIG + SWEEP)
     plan = read_plan(path, ["training.device=cuda:99"])
     plan.check()
-    assert compute_run_ids(plan.runs[0].config) == compute_run_ids(read_plan(path).runs[0].config)
+    assert compute_run_id(plan.runs[0].config) == compute_run_id(read_plan(path).runs[0].config)
     with pytest.raises(SpecError, match=r"sweep\.mean\.training\.device"):
         read_plan(write_config(tmp_path, RUN_CONFIG + SWEEP + '"training.device" = ["cpu", "auto"]'))
     with pytest.raises(SpecError, match="cuda:99"):

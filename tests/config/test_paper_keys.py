@@ -21,7 +21,7 @@ from byzflow.config import schemas
 from byzflow.config.config import collect_non_defaults, is_data_path, load
 from byzflow.config.resolved import make_lr_schedule
 from byzflow.errors import ActorError, SpecError
-from byzflow.experiments.identity import compute_run_ids
+from byzflow.experiments.identity import compute_run_id
 from byzflow.experiments.plan import read_plan
 from byzflow.learning import load_model
 from tests.config.images import draw_images, write_mnist
@@ -49,7 +49,7 @@ def test_a_named_default_has_the_id_and_the_terms_of_a_file_without_it() -> None
         "training.optimizer": "sgd", "training.lr_schedule": "constant", "training.augment": [],
         "data.standardize": False, "model.own_start": False,
     }  # fmt: skip
-    assert compute_run_ids(make_config(explicit_defaults | {"metrics.mean_of_last": 3})) == compute_run_ids(
+    assert compute_run_id(make_config(explicit_defaults | {"metrics.mean_of_last": 3})) == compute_run_id(
         make_config({})
     )
     terms = make_deployment(make_config(explicit_defaults)).contract.terms

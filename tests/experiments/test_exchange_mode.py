@@ -19,6 +19,7 @@ from byzflow.experiments import trainer
 from byzflow.experiments.plan import Plan, read_plan
 from byzflow.experiments.store import Result, Store
 from byzflow.learning import load, make_model
+from byzflow.upgrade.sweeps import apply_early_exchange, list_stored_ids, match_early_exchange
 
 SWEEP = """
 federation.rounds = 1
@@ -54,13 +55,13 @@ def test_the_exchange_does_not_depend_on_the_aggregator(sweep_file: Path) -> Non
 def test_a_sweep_that_an_earlier_release_began_goes_on_as_it_was(sweep_file: Path) -> None:
     plan = read_plan(str(sweep_file))
     mean = plan.runs[1]
-    assert mean.legacy_run is not None
-    assert mean.legacy_run.ids[-1] not in mean.ids
+    early_id = list_stored_ids(apply_early_exchange(mean))[-1]
+    assert early_id not in list_stored_ids(mean)
     explicit_plan = read_plan(str(sweep_file), ["federation.exchange=updates"])
     assert explicit_plan.runs[1].id == mean.id
     with Store(sweep_file.with_suffix(".db")) as store:
-        store.add([(mean.legacy_run.ids[-1], {}, Result([(1, "accuracy", 0.5)], 1.0))])
-    resumed_plan = plan.match_stored_runs({mean.legacy_run.ids[-1]})
+        store.add([(early_id, {}, Result([(1, "accuracy", 0.5)], 1.0))])
+    resumed_plan = match_early_exchange(plan, {early_id})
     assert list_exchange_modes(resumed_plan)[1] == "gradients"
     result = CliRunner().invoke(group, ["sweep", str(sweep_file), "--on", "thread:"])
     assert result.exit_code == 0, result.output
@@ -86,7 +87,7 @@ def test_a_baseline_without_attackers_is_found_again(sweep_file: Path) -> None:
     first = read_plan(str(sweep_file), ["aggregation.aggregator=mean"]).runs[0]
     plan = read_plan(str(sweep_file), ["aggregation.f=1"])
     assert plan.runs[0].id != first.id
-    assert plan.match_stored_runs({first.id}).runs[0].id == first.id
+    assert match_early_exchange(plan, {first.id}).runs[0].id == first.id
 
 
 def test_threads_that_train_leave_the_log_as_it_was() -> None:

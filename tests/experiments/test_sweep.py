@@ -29,7 +29,7 @@ from byzflow.config.typed_file import convert_to_struct
 from byzflow.errors import SpecError
 from byzflow.experiments import report
 from byzflow.experiments.fleet import train_fleets
-from byzflow.experiments.identity import RESULT_NEUTRAL_KEYS, compute_run_ids, hash_module_source
+from byzflow.experiments.identity import RESULT_NEUTRAL_KEYS, compute_run_id, hash_module_source
 from byzflow.experiments.plan import PRESETS, read_plan
 from byzflow.experiments.store import Result, Store
 from byzflow.experiments.trainer import train_for_peer
@@ -38,11 +38,6 @@ from byzflow.registry.auto import ADVISED
 from tests.preloaded import preloaded_python
 from tests.released.future_release import patch_auto_rule
 from tests.tiers import weekly_except
-
-
-def compute_run_id(config: Config) -> str:
-    return compute_run_ids(config)[0]
-
 
 SMALL_SWEEP = """
 [federation]
@@ -137,9 +132,8 @@ def test_old_figures_of_a_corrected_result_are_kept_but_not_used(sweep_file: Pat
     (run,) = read_plan(str(sweep_file), overrides).runs
     with Store(report.get_database_path(str(sweep_file))) as store:
         store.add([(old_id, {}, Result([(2, "accuracy", 0.123)], 1.0))])
-    assert "1 stored runs are not used" in invoke_cli("report", sweep_file, *options).stderr
-    assert "1 stored runs are not used" in invoke_sweep(sweep_file, *options).stderr
-    assert "not used" not in invoke_cli("report", sweep_file, *options).stderr
+    assert "no run of" in invoke_cli("report", sweep_file, *options).stderr
+    assert "1 run, 0 done" in invoke_sweep(sweep_file, *options).stderr
     with Store(report.get_database_path(str(sweep_file))) as store:
         assert set(store.ids()) == {old_id, run.id}
 
@@ -292,19 +286,6 @@ def test_attacks_by_node_are_checked_and_count() -> None:
     )
     with pytest.raises(SpecError, match="did you mean ipm"):
         compute_id_with_attacks(**{"8": "imp"})
-
-
-def test_a_graph_that_the_schema_names_has_its_own_aggregator(tmp_path: Path) -> None:
-    """Earlier releases gave such a run the id of a star, under which it is still found."""
-    file = tmp_path / "ring.toml"
-    graph = '[federation]\nschema = "ring"\n[nodes]\ncount = 6\nbyzantine = 1\n'
-    file.write_text(graph + '[sweep.each]\n"aggregation.aggregator" = ["ios", "median"]\n')
-    plan = read_plan(str(file))
-    plan.check()
-    gossip, known = plan.runs
-    assert len(gossip.ids) == 1
-    before = "9f0b855c8b134cba7c60438dd98c35adc7a2857b83243dfa26c3f4939f4df6fd"
-    assert known.find_entry({before: "a result"}) == "a result"
 
 
 def test_the_id_follows_the_code_of_a_model(tmp_path: Path) -> None:

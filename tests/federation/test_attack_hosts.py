@@ -24,7 +24,7 @@ from byzflow import AttackNode, Federation
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.config.config import parse_config
 from byzflow.errors import FederationError
-from byzflow.experiments.identity import compute_outdated_ids
+from byzflow.experiments.identity import resolve_id_settings
 from byzflow.federation import Checkpoint, Reports
 from byzflow.federation.nodes import ByzantineNode
 from byzflow.parameters import list_parameters
@@ -397,4 +397,4 @@ def test_flower_resumes_with_a_mapping_of_numbers_in_the_state(tmp_path):
 def test_only_runs_with_a_weak_attack_are_outdated(attack, aggregator, graph, was_weak):
     settings = {"federation": {"topology": graph}, "nodes": {"honest": 9, "byzantine": 1}, "attack": {"name": attack}}
     config = parse_config(settings | {"aggregation": {"aggregator": aggregator}}, "file")
-    assert any("too weak" in fault for fault in compute_outdated_ids(config).values()) == was_weak
+    assert bool({"attack inputs", "attackers follow"} & resolve_id_settings(config).keys()) == was_weak

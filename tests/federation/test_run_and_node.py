@@ -57,7 +57,6 @@ SHARED_CASES: list[Keys] = [
     TABLE | {"data.partition": "column:s", "data.screening": "sites", "data.name": "sites.csv"},
     TABLE | {"data.name": "folder", "data.test_files": True, "data.encoding": "cp1252"},
     TABLE | {"data.description": "description.json"},
-    TABLE | {"data.reader": "legacy"},
     {"model.name": "mlp", "training.lr": 0.03, "training.momentum": 0.2, "training.weight_decay": 0.1},
     {"training.local_steps": 3, "training.prox_mu": 0.5, "training.class_weights": "balanced"},
     {"training.local_epochs": 1, "training.device": "cpu"},

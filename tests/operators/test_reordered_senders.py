@@ -8,7 +8,7 @@ import torch
 import byzflow
 from byzflow.config.config import parse_config
 from byzflow.engine.walk import _warn_of_lost_senders
-from byzflow.experiments.identity import compute_outdated_ids
+from byzflow.experiments.identity import resolve_id_settings
 from tests.operators.example_plugins import MeanWithoutExcluded, TrustWeightedMean
 from tests.operators.third_party import ByNorm, Strikes, make_updates, run_server
 
@@ -92,13 +92,14 @@ def test_a_stage_that_reorders_and_mixes_in_a_little_of_all_warns(caplog):
 @pytest.mark.parametrize(("rest", "was_wrong"), [("momentum | median", True), ("centered_clipping(tau=1)", False)])
 def test_a_sweep_repeats_the_runs_with_the_wrong_state(rest, was_wrong):
     config = parse_config({"aggregation": {"aggregator": f"bucketing(s=1) | {rest}"}}, "file")
-    assert bool(compute_outdated_ids(config)) == was_wrong
+    assert ("senders follow" in resolve_id_settings(config)) == was_wrong
 
 
 def test_sweeps_repeat_the_runs_whose_sample_weights_were_shuffled():
     for has_weights in False, True:
         aggregation = {"aggregator": "bucketing(s=1) | mean", "sample_weights": has_weights}
-        assert bool(compute_outdated_ids(parse_config({"aggregation": aggregation}, "file"))) == has_weights
+        settings = resolve_id_settings(parse_config({"aggregation": aggregation}, "file"))
+        assert ("senders follow" in settings) == has_weights
 
 
 @dataclass(frozen=True)

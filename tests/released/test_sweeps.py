@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import sqlite3
 from collections.abc import Iterator
@@ -12,18 +11,16 @@ from dataclasses import MISSING
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 from click.testing import CliRunner
-from PIL import Image
 
 from byzflow.cli import group
 from byzflow.config import config
-from byzflow.config.data import do_readers_agree
 from byzflow.experiments import plan, trainer
 from byzflow.experiments.identity import ALWAYS_COUNTED_KEYS, RESULT_NEUTRAL_KEYS
 from byzflow.parameters import format_spec_value, list_parameters
 from byzflow.registry.plugins import installed
+from byzflow.upgrade.sweeps import match_for_report
 from tests.released.future_release import patch_operator_defaults, patch_training_defaults, simulate_release
 from tests.released.releases import FOLDER, RELEASES, ROOT
 
@@ -113,13 +110,14 @@ def test_stored_runs_have_the_same_figures_when_they_are_trained_again(sweep_fol
     """If not, the value of an unset key has changed, or what byzflow does with it: such runs need other ids."""
     with closing(sqlite3.connect("small.db")) as database:
         stored = dict(database.execute("SELECT run, value FROM metric WHERE name='loss' AND round=4"))
-    for batch in trainer.batch_runs(plan.read_plan("small.toml").match_stored_runs(stored).runs, 1):
+    matched = match_for_report(plan.read_plan("small.toml"), "small.toml", (), stored)
+    losses = matched.rename(stored)
+    assert len(matched.plan.runs) == len(stored)
+    for batch in trainer.batch_runs(matched.plan.runs, 1):
         for run, result in zip(batch, trainer.train([run.config for run in batch]), strict=True):
             assert result is not None
             (loss,) = (value for round, name, value in result[0] if (round, name) == (4, "loss"))
-            (id,) = stored.keys() & {*run.ids}
-            assert loss == pytest.approx(stored.pop(id), rel=1e-3)
-    assert not stored
+            assert loss == pytest.approx(losses[run.id], rel=1e-3)
 
 
 def load_first_defaults() -> dict[str, dict[str, dict[str, Any]]]:
@@ -198,20 +196,17 @@ def misread_sweep_scores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> lis
 
 
 @pytest.mark.medium
-def test_runs_on_a_misread_table_keep_their_figures_and_each_command_tells_it(
+def test_runs_on_a_misread_table_keep_their_figures_and_are_told_beside_later_ones(
     misread_sweep_scores: list[float],
 ) -> None:
     overrides = "--set", 'aggregation.aggregator=["mean", "trimmed_mean(f=0)"]'
     assert read_report_accuracies("ids.toml") == misread_sweep_scores
+    warning = "0.1 may have read ids.csv differently"
     for command in (["sweep", "--check"], ["sweep", "--on", "thread:"], ["report"], ["report", "ids.db"]):
-        assert "0.1 read ids.csv differently" in read_cli_stderr(command[0], "ids.toml", *command[1:], *overrides)
-    assert "0.1 read ids.csv differently" in invoke_cli("report", "ids.toml", "--format", "html")
+        assert warning in read_cli_stderr(command[0], "ids.toml", *command[1:], *overrides)
+    assert warning in invoke_cli("report", "ids.toml", "--format", "html", *overrides)
     stored, added = read_report_accuracies("ids.toml", *overrides)
     assert stored == misread_sweep_scores[0] != added
-
-    legacy = *overrides, "--set", "data.reader=legacy"
-    assert "0.1" not in read_cli_stderr("sweep", "ids.toml", "--on", "thread:", *legacy)
-    assert read_report_accuracies("ids.toml", *legacy) == pytest.approx([stored, stored])
 
     assert "0.1" not in read_cli_stderr("sweep", "ids.toml", "--on", "thread:", "--again", *overrides)
     assert read_report_accuracies("ids.toml", *overrides) == pytest.approx([added, added])
@@ -219,48 +214,12 @@ def test_runs_on_a_misread_table_keep_their_figures_and_each_command_tells_it(
 
 
 @pytest.mark.usefixtures("misread_sweep_scores")
-def test_runs_that_ended_with_nan_are_told() -> None:
-    assert re.search(r"1 of.*NaN.*--again", read_cli_stderr("report", "nan.toml"))
-    invoke_cli("sweep", "nan.toml", "--on", "thread:", "--again")
-    assert read_cli_stderr("report", "nan.toml") == ""
+def test_a_run_that_ended_with_nan_is_reported() -> None:
+    (cell,) = json.loads(invoke_cli("report", "nan.toml", "--format", "json"))
+    assert cell["done"] == cell["wanted"]
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("sweep_folder", ["085cdee", "0.2.0"], indirect=True)
-def test_runs_on_a_table_that_both_readers_read_alike_need_no_word(sweep_folder: Path) -> None:
+def test_runs_of_one_release_on_a_table_need_no_word(sweep_folder: Path) -> None:
     assert read_cli_stderr("report", "table.toml") == read_cli_stderr("sweep", "table.toml", "--check") == ""
-
-
-def write_images(folders: tuple[str, ...], dtype: type = np.uint8) -> str:
-    for number in range(16):
-        file = Path("images", folders[number % len(folders)], "ab"[number // 8], f"{number}.png")
-        file.parent.mkdir(parents=True, exist_ok=True)
-        Image.fromarray(np.full((4, 4), np.iinfo(dtype).max // (number + 2), dtype)).save(file)
-    return "images"
-
-
-def write_table(name: str, **columns: list[Any]) -> str:
-    from pyarrow import csv, parquet, table
-
-    rows = table(columns | {"dose": np.sin(np.arange(60.0)).round(2), "label": [0, 1, 1] * 20})
-    parquet.write_table(rows, name) if name.endswith(".parquet") else csv.write_csv(rows, name)
-    return name
-
-
-@pytest.mark.parametrize(
-    ("write", "agree"),
-    [
-        (lambda: write_images(("",)), True),
-        (lambda: write_images(("train", "test")), True),
-        (lambda: write_images(("Training", "Testing")), False),
-        (lambda: write_images(("",), np.uint16), False),
-        (lambda: write_table("rows.parquet"), True),
-        (lambda: write_table("rows.parquet", id=[number**2 for number in range(60)]), False),
-        (lambda: write_table("rows.csv", smoker=["yes", "no", "no", "once"] * 15), True),
-        (lambda: write_table("rows.csv", share=["<5", *(str(10 + n % 23) for n in range(59))]), False),
-    ],
-)
-def test_the_readers_are_compared_on_each_kind_of_file(write, agree, tmp_path, monkeypatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    Path("run.toml").write_text(f"data.name = {str(tmp_path / write())!r}")
-    assert do_readers_agree(config.load("run.toml")) is agree

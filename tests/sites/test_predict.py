@@ -160,12 +160,12 @@ def test_a_checkpoint_of_version_0_1_keeps_its_encoding(run_folder: Path) -> Non
     )
 
 
-def test_a_checkpoint_of_version_0_1_on_a_misread_file_names_the_key_for_nodes(run_folder: Path) -> None:
+def test_a_checkpoint_of_version_0_1_on_a_misread_file_names_the_step_for_nodes(run_folder: Path) -> None:
     (run_folder / "saved").mkdir()
     memory.save_state(
         run_folder / "saved" / "federation.safetensors", {"rounds": 1, "server": {"vector": torch.zeros(7)}}
     )
-    with pytest.raises(ByzflowError, match=r'set data\.reader = "legacy"'):
+    with pytest.raises(ByzflowError, match=r"upgrade\.tables\.load_split"):
         make_plan(config.load("run.toml", ["federation.checkpoint=saved", "federation.resume=true"]), "star")
 
 
@@ -258,4 +258,4 @@ def test_other_files_are_refused(metadata: dict[str, str], message: str) -> None
         {**metadata, "description": description} if metadata else None,
     )
     with pytest.raises(ByzflowError, match=message):
-        load_model("other.safetensors")
+        load_model("other.safetensors").predict([[0.0, 0.0]])

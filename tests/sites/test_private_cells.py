@@ -6,7 +6,6 @@ import json
 import logging
 from collections.abc import Sequence
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -17,8 +16,6 @@ from byzflow import LearnerNode
 from byzflow.config.build import make_plan
 from byzflow.config.data import load_split, make_claim
 from byzflow.errors import DataError, SpecError
-from byzflow.experiments.corrections import describe_corrected_runs
-from byzflow.experiments.store import Result
 from byzflow.federation.processes import description_agreement
 from byzflow.learning import load_model
 from byzflow.learning.description.claims import merge_claims
@@ -223,21 +220,6 @@ def test_a_site_has_no_metrics_of_very_few_test_rows(tmp_path: Path) -> None:
     for rows, reports in ((16, False), (20, True)):  # a quarter of them is for the test
         plan = make_plan(load_site_config(write_site_csv(tmp_path / f"{rows}.csv", rows)), "star")
         assert bool(plan.learners.makers[0]().evaluate_site()) is reports
-
-
-def test_stored_runs_change_only_with_ids_or_rare_values(tmp_path: Path) -> None:
-    files = [
-        write_site_csv(tmp_path / "plain.csv", 40),
-        write_site_csv(tmp_path / "rare.csv", 40, job=lambda row: "cook" if row else "pilot"),
-        write_site_csv(tmp_path / "ids.csv", 40, patient_id=lambda row: "abcd"[row // 10] * 2),
-    ]
-    runs: Any = [
-        SimpleNamespace(config=load_site_config(file, "data.partition=iid"), find_entry=lambda results: results[""])
-        for file in files
-    ]
-    corrections = "\n".join(describe_corrected_runs(runs, {"": Result([], 1.0, "", "0.2.0")}))
-    assert [file.name in corrections for file in files] == [False, True, True]
-    assert not describe_corrected_runs(runs, {"": Result([], 1.0, "")})
 
 
 def test_whole_prices_need_the_task_and_numbered_classes_do_not(tmp_path: Path) -> None:

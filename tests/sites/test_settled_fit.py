@@ -15,8 +15,7 @@ from byzflow.config.build import build_federation
 from byzflow.config.config import parse_config
 from byzflow.config.linear_model import find_coefficients
 from byzflow.experiments.identity import (
-    compute_outdated_ids,
-    compute_run_ids,
+    resolve_id_settings,
 )
 from byzflow.federation.rounds.aggregation import SOLVER_STATE
 from byzflow.learning import load_model, robust_fit
@@ -277,8 +276,8 @@ def test_the_file_keeps_an_early_round_if_the_fit_tests_far_worse(tmp_path):
     assert "constant" not in result["verdict"]["training"]
 
 
-def test_a_sweep_names_its_stored_runs_of_sixty_short_steps():
+def test_a_settled_fit_has_another_id_than_short_steps():
     settings = {"model": {"name": "linear"}, "aggregation": {"f": 1}}
     config, short = parse_config(settings, "file"), parse_config(settings | {"federation": {"rounds": 60}}, "file")
-    assert compute_run_ids(short)[0] in compute_outdated_ids(config)
-    assert not compute_outdated_ids(short)
+    assert "settled fit" in resolve_id_settings(config)
+    assert "settled fit" not in resolve_id_settings(short)

@@ -50,9 +50,9 @@ class Figures(NamedTuple):
     false_alarms: float
     """The number of honest clients that it reports."""
     worst_site: float | None = None
-    """The lowest score of an honest client on its own distribution. Runs of version 0.5 lack it."""
+    """The lowest score of an honest client on its own distribution."""
     readmitted: float | None = None
-    """The number of faulty clients that the server excluded for long, and then let in again. Runs of 0.5 lack it."""
+    """The number of faulty clients that the server excluded for long, and then let in again."""
     false_exclusions: float | None = None
     """The share of the rounds in which an honest receiver excludes an honest client, or gives it the weight 0."""
     unusual_sites: float | None = None

@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 
 from byzflow.common import text_files
 from byzflow.errors import DataError, format_error, suggest_names
-from byzflow.learning.legacy.image_folders import decode_images
-from byzflow.learning.legacy.samples import Head, Samples
+from byzflow.upgrade.tables.image_folders import decode_images
+from byzflow.upgrade.tables.samples import Head, Samples
 
 MAX_FILE_BYTES = 2**31 - 1  # bytes
 LABEL_NAMES = ("label", "labels", "target", "class", "y")

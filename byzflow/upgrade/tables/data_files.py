@@ -17,9 +17,9 @@ from numpy.typing import NDArray
 from byzflow.common import text_files
 from byzflow.errors import DataError, SpecError, format_error
 from byzflow.learning.datasets import Split
-from byzflow.learning.legacy import image_folders, tables
-from byzflow.learning.legacy.samples import Head, Samples
 from byzflow.learning.samples import MAX_CLASSES
+from byzflow.upgrade.tables import image_folders, tables
+from byzflow.upgrade.tables.samples import Head, Samples
 
 MAX_FILE_BYTES = 2**31  # bytes of one file
 ENDINGS = (".csv", ".tsv", ".txt", ".parquet", ".arrow")
@@ -27,7 +27,7 @@ TRAIN, TEST = ("train", "training"), ("test", "val", "valid", "validation")
 """Names of folders, files and arrays with the two sets. The first one of TEST that is there counts."""
 
 
-def load_legacy_file(name: str, *, label: str = "", column: str = "", seed: int = 0, test_share: float = 0.25) -> Split:
+def load_split(name: str, *, label: str = "", column: str = "", seed: int = 0, test_share: float = 0.25) -> Split:
     """Return the data of a file or folder. A seeded share of the samples is held out, unless the file has a test set.
 
     `label` is the column of a table with the classes, and `column` the one by which the data are divided: `user` for

@@ -1,0 +1,98 @@
+"""Reads the checkpoints of federations that earlier releases wrote. In format 1, mappings had JSON for keys."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from byzflow.aggregation.state import SEPARATOR, ByNode
+from byzflow.upgrade.rules import upgrade_state
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from byzflow.verdicts.files import RunFile
+    from byzflow.verdicts.suspect_history import SuspectHistory
+
+
+def decode_bare_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
+    """Return the state in a file of the first release, whose tensors' names say where they belong."""
+    state: dict[str, Any] = {}
+    for key, tensor in tensors.items():
+        name, node, kind, leaf = key.split(SEPARATOR)
+        value = tensor.numpy() if kind == "array" else tensor if kind == "tensor" else tensor.item()
+        parent: dict[Any, Any] = state.setdefault(name, ByNode()) if node else state
+        slot: int | str = int(node) if node else name
+        if leaf:
+            parent.setdefault(slot, {})[leaf] = value
+        else:
+            parent[slot] = value
+    return state
+
+
+def upgrade_checkpoint(saved: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the state of a federation, or of a server or peer among processes, with today's keys."""
+    saved = _upgrade_format(saved)
+    if "memory" not in saved:
+        return saved
+    spec = str(saved.get("aggregator", ""))
+    if "nodes" in saved:
+        memories = {node: upgrade_state(state, spec) for node, state in saved["memory"].items()}
+        return {**saved, "memory": ByNode(memories)}
+    return {**saved, "memory": upgrade_state(saved["memory"], spec)}
+
+
+def _upgrade_format(saved: Mapping[str, Any]) -> Mapping[str, Any]:
+    if "round" in saved:
+        server = {name: saved[name] for name in ("vector", "velocity") if name in saved}
+        return {"rounds": saved["round"], "server": server, "memory": _upgrade_memory(saved["memory"])}
+    if "rule" not in saved:
+        return saved
+    graph, history = (json.loads(saved[name] or "null") for name in ("graph", "history"))
+    velocities = [entry for entry in saved["nodes"].values() if "velocity" in entry]  # updates leave none
+    parts = ("nodes", "edges", "directed", "version", "weights")
+    columns = ("round", "seconds", "connected", "metrics", "events", "problem")
+    return {
+        "rounds": saved["rounds"],
+        "seed": saved["seed"],
+        "aggregator": saved["rule"],
+        **({"exchange": "gradients"} if velocities else {}),
+        "lost": ByNode(dict.fromkeys(json.loads(saved["ids"]), "") | dict(json.loads(saved["lost"]))),
+        "graph": json.dumps([graph[part] for part in parts]) if graph else "",
+        "nodes": _decode_node_keys(saved["nodes"]),
+        "server": saved["server"] or None,
+        "memory": ByNode({node: _upgrade_memory(entry) for node, entry in _decode_node_keys(saved["memory"]).items()}),
+        "history": json.dumps([[entry[column] for column in columns] for entry in history]),
+    }
+
+
+def read_exchange(saved: Mapping[str, Any]) -> str:
+    """A checkpoint that names no exchange is from a release that took gradients where the aggregator has no f."""
+    return str(saved.get("exchange", "gradients"))
+
+
+def rebuild_suspect_history(
+    saved: Mapping[str, Any], run: RunFile | None, note: Callable[[str], None]
+) -> SuspectHistory:
+    """Return the history of a checkpoint of version 0.4: from the run's rounds, or else from its last evidence."""
+    from byzflow.verdicts.rounds import name_node
+    from byzflow.verdicts.suspect_history import Suspect, SuspectHistory
+
+    if run is not None:
+        return SuspectHistory.from_rounds(run.rounds)
+    note("A checkpoint of byzflow 0.4 does not record exclude_nodes: keep the ids that your run has there.")
+    history = SuspectHistory()
+    for node, evidence in saved.get("kept", saved)["memory"].get("node evidence", {}).items():
+        if evidence.get("is_suspect"):
+            history.suspects[str(node)] = Suspect(name_node(node), int(saved["rounds"]), clean_round=None)
+    return history
+
+
+def _decode_node_keys(entries: Mapping[str, Any]) -> ByNode:
+    return ByNode({json.loads(node): entry for node, entry in entries.items()})
+
+
+def _upgrade_memory(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the state of an aggregator: each part is for "all" nodes, or has an entry for each."""
+    return {name: part["all"] if "all" in part else _decode_node_keys(*part.values()) for name, part in state.items()}

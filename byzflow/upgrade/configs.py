@@ -1,0 +1,115 @@
+"""Gives a configuration the reader, split and exchange with which an earlier release began its stored run."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from byzflow.config.config import Config, is_data_path, replace_keys
+from byzflow.config.data import FILE_KEYS, has_data_files, make_read_options
+from byzflow.config.resolved import Resolved
+from byzflow.config.stored_split import TEST_FILES, finds_unpaired_test_files, holds_out_recognized_people, is_folder
+from byzflow.config.typed_file import prefix_errors
+from byzflow.errors import SpecError
+from byzflow.federation.runtime.saved_run import SavedRun
+from byzflow.learning import data_files, datasets
+from byzflow.learning.description.schema import Description
+from byzflow.learning.readers.columns import FEW_REPEATS_REASON
+from byzflow.learning.readers.personal_columns import PERSONAL_KINDS
+from byzflow.learning.samples import Kind, Words
+
+log = logging.getLogger("byzflow")
+LEGACY_KINDS: dict[str, Kind] = {"it holds ids": "number", FEW_REPEATS_REASON: "word", **PERSONAL_KINDS}
+"""Columns that version 0.1 took as inputs, by the reason for which they are unused now."""
+LEGACY_STEP = "all nodes set data.name to a function that returns byzflow.upgrade.tables.load_split(FILE, ...)"
+
+
+def complete_metadata(config: Config, metadata: Mapping[str, str]) -> Mapping[str, str]:
+    """Return a checkpoint's metadata with today's keys. Up to 0.15, test files counted only beside "train" files."""
+    if TEST_FILES in metadata or not is_folder(config):
+        return metadata
+    return {**metadata, TEST_FILES: "false" if finds_unpaired_test_files(config) else "true"}
+
+
+def apply_earlier_split(config: Config) -> Config:
+    """Return the configuration with the split that it had up to 0.15."""
+    data = config.data
+    if data.test_files is None and finds_unpaired_test_files(config):
+        config = replace_keys(config, "data", test_files=False)
+    if data.split is None and holds_out_recognized_people(config):
+        config = replace_keys(config, "data", split="rows")
+    return config
+
+
+def keep_exchange(resolved: Resolved, saved: SavedRun) -> Resolved:
+    """Return a run that goes on with gradients, if they were its default and updates are today's."""
+    config = resolved.config
+    has_new_default = not config.federation.exchange and resolved.exchange == "updates" and not resolved.has_local_keys
+    if has_new_default and saved.exchange == "gradients":
+        return replace(resolved, config=replace_keys(config, "federation", exchange="gradients"))
+    return resolved
+
+
+def keep_reader(config: Config, saved: SavedRun) -> Config:
+    """Return the configuration with the readers of 0.1 if its checkpoint has no metadata, as only they leave it."""
+    if saved.metadata or not has_data_files(config):
+        return config
+    log.warning("the checkpoint was trained with the reader of byzflow 0.1: %s is read so again", config.data.name)
+    return replace_keys(config, "data", _reader="legacy")
+
+
+def load_legacy_split(config: Config, options: dict[str, Any]) -> datasets.Split:
+    from byzflow.upgrade import tables
+
+    data, columns = config.data, make_read_options(config)
+    if not is_data_path(data.name):
+        raise SpecError(f"data.name: the checkpoint has no description, so it needs its file {data.name}")
+    newer_keys = [key for key in (*FILE_KEYS, "task") if key != "label" and getattr(data, key) is not None]
+    if unused := next(iter([*newer_keys, *sorted(options.keys() - {"test_share"})]), ""):
+        raise SpecError(f"data.{unused}: has no effect on the legacy reader of {data.name}: remove this key")
+    with prefix_errors("data.name"):
+        return tables.load_split(
+            data.name, label=columns.label, column=columns.group, seed=config.federation.seed, **options
+        )
+
+
+def describe_legacy_data(config: Config) -> Description:
+    """Return the description of a run whose checkpoint has none: this node's file gave the model its meaning."""
+    data = config.data
+    if data.description is not None:
+        raise SpecError("data.description: the checkpoint was made without one: remove this key, or do not resume")
+    if not is_data_path(data.name):
+        raise SpecError(f"data.name: the checkpoint has no description, so it needs its file {data.name}")
+    options = make_read_options(config)
+    share: dict[str, Any] = {} if data.test_share is None else {"test_share": data.test_share}
+    with prefix_errors("data.name"):
+        samples = data_files.read_raw(Path(data.name), options)[0]
+        kinds = [(name, LEGACY_KINDS[reason]) for name, reason in samples.unused.items() if reason in LEGACY_KINDS]
+        for name, column in samples.columns.items():  # a column with a kind is used, whatever it holds
+            kinds.append((name, "word" if isinstance(column, Words) else "number"))
+        options = replace(options, kinds=(*options.kinds, *kinds), min_rows=1, splits_rows=True)
+        split = data_files.load_file(
+            data.name, seed=config.federation.seed, options=options, task="classification", **share
+        )
+    assert split.description is not None
+    return split.description
+
+
+def check_reading(config: Config, saved: SavedRun | None, count_parameters: Callable[[], int]) -> None:
+    """Warn that a checkpoint without a description cannot prove how its file was read, or refuse one that differs."""
+    if saved is None or saved.metadata:
+        return
+    if saved.length not in (None, length := count_parameters()):
+        raise SpecError(
+            f"federation.checkpoint: its model has {saved.length} numbers, and that of {config.data.name} now "
+            f"{length}, so the file or its reading has changed: it resumes if {LEGACY_STEP}"
+        )
+    log.warning(
+        "the checkpoint has no description of %s: if byzflow 0.1.0 misread cells such as 22,161 or images of 16 bits, "
+        "the run continues with their correct values, unless %s",
+        config.data.name,
+        LEGACY_STEP,
+    )
