@@ -27,7 +27,7 @@ from byzflow.benchmark.drawn.receivers import Receiver, Vectors
 from byzflow.benchmark.drawn.runner import run_cell
 from byzflow.benchmark.drawn.tasks import draw_task
 from byzflow.benchmark.tables import format_table
-from byzflow_aggregators.auto.drift import DRIFT_DECAY
+from byzflow_aggregators.auto.steps.drift import DRIFT_DECAY
 
 Rows = Iterator[tuple[str, dict[str, float]]]
 LORA = 31

@@ -22,7 +22,7 @@ from byzflow.benchmark.drawn.tasks import Task, draw_tasks
 from byzflow.federation.federation import Federation
 from byzflow.federation.round_report import Reports
 from byzflow.federation.rounds.schedule import Rounds
-from byzflow_gossip.screened_gossip import DRIFT_DECAY
+from byzflow_gossip.steps.drift import DRIFT_DECAY
 
 RULES = "screened_gossip", "auto"
 WARM_UP_ROUNDS = 2

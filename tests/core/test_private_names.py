@@ -64,15 +64,12 @@ OWN_PRIVATE_NAMES = {
     "byzflow.learning.readers.dispatch": {"_delta_log"},  # a folder of Delta Lake
     "byzflow.aggregation.attack_extras": {"_is_mirrored_on_updates", "_round_is_counter"},  # of Attack
     "byzflow.engine.stack": {"_stacked_state"},  # of ScreenedMixing
-    "byzflow_gossip.screened_gossip": {"_list_sizes", "_sample", "_weigh_models"},  # of Neighbourhood, ClampedGossip
-    "byzflow_gossip.adaptive_gossip": {"_get_passes", "_sample", "_screen_models"},  # and of its base class
     "byzflow.topology.named": {"_edges"},
-    "byzflow_aggregators.auto.adaptive_mean": {  # of its copy with another f
-        "_average_own_arrays",
-        "_compute_shares",
-        "_screen_updates",
-    },
-    "byzflow_aggregators.auto.validation": {"_can_write_model"},  # of ArrayPasses
+    "byzflow_gossip.steps.peers": {"_weigh_models"},  # of ClampedGossip
+    "byzflow_gossip.steps.directions": {"_get_passes"},  # these three of Neighbourhood
+    "byzflow_gossip.steps.drift": {"_list_sizes", "_sample"},
+    "byzflow_gossip.steps.gross_faults": {"_get_passes", "_sample"},
+    "byzflow_aggregators.auto.steps.validation": {"_can_write_model"},  # of ArrayPasses
     "byzflow_compat.byzpy.actors": {"_kind", "_methods", "_number", "_owns"},  # of byzflow's ActorRef
     # Methods that users write, and the parts of the adapter's handles and federations
     "byzflow_compat.red.federations": {

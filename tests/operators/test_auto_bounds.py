@@ -7,12 +7,11 @@ import numpy as np
 import pytest
 
 from byzflow.errors import RowsError
-from byzflow_aggregators.auto import exclusion, gross_faults, harm_scores, stretch, vetted_mean
-from byzflow_aggregators.auto.array_limits import find_abnormal_shapes
-from byzflow_aggregators.auto.exclusion import Shape
-from byzflow_aggregators.auto.harm_scores import Decision, LossSizes
-from byzflow_aggregators.auto.screened_mean import choose_partners
-from byzflow_aggregators.auto.validation import Effects, Validation
+from byzflow_aggregators.auto.steps import directions, effects, evidence, exclude, gross_faults, stretch
+from byzflow_aggregators.auto.steps.directions import Shape, choose_partners, find_abnormal_shapes
+from byzflow_aggregators.auto.steps.effects import LossSizes
+from byzflow_aggregators.auto.steps.exclude import Decision
+from byzflow_aggregators.auto.steps.validation import Effects, Validation
 from byzflow_aggregators.auto.vetted_mean import VettedMean
 
 
@@ -45,10 +44,10 @@ def test_a_shape_is_abnormal_beyond_its_ratio_to_the_others(usual_length, length
 
 def add_neutral_round(score, rounds=0):
     """Return a sender's entry after a round without evidence, in which its score decays to `score`."""
-    table = np.zeros((3, exclusion.COLUMNS))
-    table[0, exclusion.SCORE] = score / 0.6
-    table[0, exclusion.EXCLUDED_ROUNDS] = rounds
-    exclusion.add_round(table, np.zeros(3), np.zeros(3), 1024, f=1)
+    table = np.zeros((3, directions.COLUMNS))
+    table[0, directions.SCORE] = score / 0.6
+    table[0, directions.EXCLUDED_ROUNDS] = rounds
+    directions.add_round(table, np.zeros(3), np.zeros(3), 1024, f=1)
     return table[0]
 
 
@@ -69,26 +68,26 @@ def add_neutral_round(score, rounds=0):
 )
 def test_the_direction_score_decides_exclusion_return_and_strength(score, rounds, expected):
     entry = add_neutral_round(score, rounds)
-    assert entry[exclusion.SCORE] == pytest.approx(expected[0])
-    assert (entry[exclusion.EXCLUDED_ROUNDS], entry[exclusion.IS_STRONG]) == expected[1:]
+    assert entry[directions.SCORE] == pytest.approx(expected[0])
+    assert (entry[directions.EXCLUDED_ROUNDS], entry[directions.IS_STRONG]) == expected[1:]
 
 
 @pytest.mark.parametrize(("score", "cause"), [(0.54, Shape.NORMAL), (0.53, Shape.OVERSIZED)])
 def test_evidence_of_over_half_the_score_becomes_the_cause(score, cause):
-    table = np.zeros((3, exclusion.COLUMNS))
-    table[0, exclusion.SCORE] = score
-    exclusion.add_round(table, np.zeros(3), np.array([Shape.OVERSIZED, 0, 0]), 1024, f=1)
-    assert table[0, exclusion.CAUSE] == cause
+    table = np.zeros((3, directions.COLUMNS))
+    table[0, directions.SCORE] = score
+    directions.add_round(table, np.zeros(3), np.array([Shape.OVERSIZED, 0, 0]), 1024, f=1)
+    assert table[0, directions.CAUSE] == cause
 
 
 def test_each_cause_of_an_exclusion_has_its_own_reason():
-    entries = np.zeros((3, exclusion.COLUMNS))
-    entries[:, exclusion.EXCLUDED_ROUNDS] = 1
-    entries[:, exclusion.CAUSE] = list(Shape)
-    explanations = list(map(exclusion.explain_entry, entries))
+    entries = np.zeros((3, directions.COLUMNS))
+    entries[:, directions.EXCLUDED_ROUNDS] = 1
+    entries[:, directions.CAUSE] = list(Shape)
+    explanations = list(map(directions.explain_entry, entries))
     assert [entry.agreement for entry in explanations] == [0, None, None]
     assert len({entry.reason for entry in explanations}) == 3
-    assert exclusion.explain_entry(entries[0, :-1]) is None
+    assert directions.explain_entry(entries[0, :-1]) is None
 
 
 def test_up_to_101_senders_are_all_compared():
@@ -150,28 +149,28 @@ def test_long_updates_are_accepted_only_with_an_excuse(kind, gap, history, expec
 )
 def test_a_sender_is_harmful_above_a_decisive_score_until_it_is_zero(score, decision, is_harmful):
     state = make_state(harm_score=[score, -0.3, -0.3], decision=[decision, 0, 0])
-    assert harm_scores.find_harmful(state, 1).tolist() == [is_harmful, False, False]
+    assert exclude.find_harmful(state, 1).tolist() == [is_harmful, False, False]
 
 
 def test_only_the_lowest_score_and_a_normal_shape_clear_a_sender():
-    state = make_state(harm_score=[-0.3, step_up(-0.3), -0.3], sender_evidence=np.zeros((3, exclusion.COLUMNS)))
-    state.sender_evidence[2, exclusion.CAUSE] = Shape.CONCENTRATED
-    assert harm_scores.find_cleared(state).tolist() == [True, False, False]
+    state = make_state(harm_score=[-0.3, step_up(-0.3), -0.3], sender_evidence=np.zeros((3, directions.COLUMNS)))
+    state.sender_evidence[2, directions.CAUSE] = Shape.CONCENTRATED
+    assert exclude.find_cleared(state).tolist() == [True, False, False]
 
 
 def test_the_reported_rise_is_the_mean_of_the_harmful_rounds_relative_to_their_loss():
     state = make_state(harm_score=[1, 1, 0], harmful_rounds=[1, 1, 1], total_rise=[2, 2, 2], recent_spread=0)
     state.initial_validation_loss = 8
     state.latest_validation_loss = 2
-    harm_scores.add_harms(np.array([1.0, 0, 0]), Effects(np.arange(3), 2, np.ones(3), 0, 1), state)
+    effects.add_harms(np.array([1.0, 0, 0]), Effects(np.arange(3), 2, np.ones(3), 0), state)
     assert state.harmful_rounds.tolist() == [2, 1, 0]
     assert state.total_rise.tolist() == [6, 2, 0]
-    assert harm_scores.compute_mean_rise(make_state(total_rise=6, harmful_rounds=2, initial_validation_loss=8)) == 3 / 8
+    assert evidence._compute_mean_rise(make_state(total_rise=6, harmful_rounds=2, initial_validation_loss=8)) == 3 / 8
 
 
 def test_the_senders_that_waited_longest_or_did_harm_are_measured_first():
     state = make_state(skipped_rounds=[0, 2, 0, 0, 1], harm_score=[0, 0, 0.45, -0.3, 0])
-    assert harm_scores.choose_measured(np.arange(5), 3, state).tolist() == [1, 2, 4]
+    assert effects.choose_measured(np.arange(5), 3, state).tolist() == [1, 2, 4]
     assert state.skipped_rounds.tolist() == [1, 0, 0, 1, 0]
 
 
@@ -182,13 +181,13 @@ def test_other_weights_must_gain_more_than_a_margin_and_the_allowance(losses, is
     """The margin is a quarter of the step's gain of 4, and 0.2 % of the loss."""
     validation = SimpleNamespace(compute_losses=lambda candidates: losses, loss_before=504)
     validation.compute_min_gain = lambda loss: Validation.compute_min_gain(validation, loss)
-    assert Validation.choose_better(validation, "usual", ["other"], 1) == ("other" if is_replaced else "usual")
+    assert Validation.choose_better(validation, "usual", "other", 1) == ("other" if is_replaced else "usual")
 
 
 def test_no_weights_are_chosen_without_a_finite_loss():
     validation = SimpleNamespace(compute_losses=lambda candidates: [inf, inf])
     with pytest.raises(RowsError, match="NaN or Inf"):
-        Validation.choose_better(validation, "usual", ["other"], 0)
+        Validation.choose_better(validation, "usual", "other", 0)
 
 
 @pytest.mark.parametrize(
@@ -196,7 +195,9 @@ def test_no_weights_are_chosen_without_a_finite_loss():
 )
 def test_a_step_is_stretched_only_if_it_is_clearly_short_and_the_loss_falls(shortening, gain, expected, monkeypatch):
     monkeypatch.setattr(stretch, "measure_shortening", lambda *arguments: shortening)
-    validation = SimpleNamespace(arrays=None, make_sum=lambda factors: None, compute_min_gain=lambda loss: 1)
+    validation = SimpleNamespace(
+        updates=SimpleNamespace(arrays=None), make_sum=lambda factors: None, compute_min_gain=lambda loss: 1
+    )
     validation.compute_loss = lambda factors, factor=1: 10 if factor == 1 else 10 - gain
     assert stretch.choose_stretch(validation, np.ones(3), np.ones(3), 0) == expected
 
@@ -251,8 +252,8 @@ def test_an_exclusion_with_validation_is_strong_only_with_confirmed_harm(facts, 
     ("agreement", "rise", "f", "places"), [(-0.01, 0.01, 3, 2), (0, 0.01, 3, 1), (-0.01, 0, 3, 1), (-0.01, 0.01, 1, 1)]
 )
 def test_more_than_a_fifth_is_dropped_only_for_opposed_senders_that_raise_the_loss(agreement, rise, f, places):
-    screening = make_state(is_excluded=np.arange(7) == 0, agreements=[1, agreement, 1, 1, 1, 1, 1])
-    assert VettedMean(f=f)._count_places(screening, make_state(recent_rise=[rise] * 7)) == places
+    compared = make_state(is_flagged=np.arange(7) == 0, agreements=[1, agreement, 1, 1, 1, 1, 1])
+    assert exclude.count_places(f, compared, make_state(recent_rise=[rise] * 7)) == places
 
 
 @pytest.mark.parametrize(
@@ -261,8 +262,9 @@ def test_more_than_a_fifth_is_dropped_only_for_opposed_senders_that_raise_the_lo
 )
 def test_strong_opposition_counts_as_harm_while_the_loss_rises(score, rise, was_harmful, is_harmful):
     state = make_state(has_opposed_harm=[was_harmful, 0, 0], recent_rise=[rise] * 3, harm_score=[0] * 3, decision=0)
-    state.sender_evidence = score * np.eye(3, exclusion.COLUMNS)
-    harmful, opposed = VettedMean(f=1)._exclude_clients(make_state(is_excluded=np.arange(3) == 0), 1, state)
+    state.sender_evidence = score * np.eye(3, directions.COLUMNS)
+    compared = make_state(is_flagged=np.arange(3) == 0, agreements=[1, 1, 1])
+    harmful, opposed, _ = exclude.exclude_clients(1, compared, np.zeros(3), state)
     assert (harmful.tolist(), opposed.tolist()) == ([is_harmful, False, False], [not is_harmful, False, False])
 
 
@@ -282,5 +284,5 @@ def test_strong_opposition_counts_as_harm_while_the_loss_rises(score, rise, was_
 def test_the_validation_loss_is_doubted_if_most_senders_keep_raising_it(rises, progress, is_mismatched):
     state = make_state(validated_rounds=0, majority_rise=0.0, rising_rounds=0, is_mismatched=0)
     for rise in rises:
-        vetted_mean._track_mismatch(2 * rise, LossSizes(2, 2, 2 * progress, 0), state)
+        evidence._track_mismatch(2 * rise, LossSizes(2, 2, 2 * progress, 0), state)
     assert state.is_mismatched == is_mismatched

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import torch
 
 from byzflow.aggregation.bias_test import BIAS
 from byzflow.aggregation.coordinate_sample import choose_sample
@@ -13,19 +14,29 @@ from byzflow.aggregation.sender_history import COLUMNS, FAULTY_STEPS, HISTORY, u
 from byzflow.aggregation.state import index_state_by_node
 from byzflow.errors import ExtraError
 from byzflow.operators import Mixing
-from byzflow_aggregators.auto import gross_faults, monitored_mean
+from byzflow.passes import ArrayPasses
+from byzflow.rows import Rows
+from byzflow_aggregators.auto import monitored_mean
 from byzflow_aggregators.auto.adaptive_mean import AdaptiveMean
-from byzflow_aggregators.auto.drift import compute_drift_factors
-from byzflow_aggregators.auto.groups import iterate_groups
 from byzflow_aggregators.auto.monitored_mean import MonitoredMean
-from byzflow_aggregators.auto.sampled_rounds import Population, drop_most_harmful
-from byzflow_aggregators.auto.screened_mean import ScreenedMean, damp_drivers, limit_outliers
-from byzflow_aggregators.auto.validation import Effects
+from byzflow_aggregators.auto.screened_mean import ScreenedMean
+from byzflow_aggregators.auto.steps import notation
+from byzflow_aggregators.auto.steps.drift import compute_drift_factors, damp_drift
+from byzflow_aggregators.auto.steps.effects import Harms
+from byzflow_aggregators.auto.steps.group import iterate_groups
+from byzflow_aggregators.auto.steps.outliers import damp_outliers
+from byzflow_aggregators.auto.steps.sampled_rounds import Population, judge_sample
+from byzflow_aggregators.auto.steps.updates import Updates
+from byzflow_aggregators.auto.steps.validation import Effects
 
 USUAL = 3 * np.eye(1, 400) + 4 * np.eye(7, 400, 1)  # each has the norm 5
 UNRELATED = 5 * np.eye(3, 400, 10)
 COPIES = USUAL[[0, 0, 0]]
 MOST_DATA = [2, 2, 2, 1, 1, 1, 1]
+
+
+def make_updates(n, trusted=None):
+    return Updates(ScreenedMean(1), ArrayPasses(Rows.of(USUAL[:n])), trusted=trusted)
 
 
 @pytest.mark.parametrize(
@@ -106,13 +117,12 @@ def test_a_site_may_follow_the_drift_in_proportion_to_its_size(sizes, factor):
 
 @pytest.mark.parametrize("exempt", ["", "trusted", "useful"])
 def test_damping_is_averaged_for_the_report_and_spares_trusted_and_useful_senders(exempt):
-    screening = SimpleNamespace(drift_sample=np.array([[0, 1], [0, 1], [0, 1], [0.3, 0.91**0.5]]))
-    arrays = SimpleNamespace(norms=SimpleNamespace(row_squares=np.ones(4)))
-    masks = {exempt: np.arange(4) == 3}
-    shares = SimpleNamespace(sizes=None, is_trusted=masks.get("trusted"))
+    sample = np.array([[0, 1], [0, 1], [0, 1], [0.3, 0.91**0.5]])
+    updates = make_updates(4, torch.arange(4) == 3 if exempt == "trusted" else None)
+    is_useful = np.arange(4) == 3 if exempt == "useful" else None
     state = SimpleNamespace(drift_values=np.array([1.0, 0]), recent_damping=np.array([0.00125, 0.0012, 0.5, 0.5]))
     factor = 1 if exempt else 1 / 16
-    assert damp_drivers(arrays, screening, shares, state, masks.get("useful"))[3] == pytest.approx(factor)
+    assert damp_drift(updates, sample, state, is_useful)[3] == pytest.approx(factor)
     assert state.recent_damping == pytest.approx([0.001, 0, 0.4, 0.4 + 0.2 * (1 - factor)])
 
 
@@ -138,8 +148,8 @@ def test_an_update_with_nan_that_is_kept_gets_no_weight(rule):
 
 @pytest.mark.parametrize(("distance", "factor"), [(2.4, 1), (4.8, 1 / 16)])
 def test_an_update_within_three_fifths_of_the_usual_norm_is_no_outlier(distance, factor):
-    screening = SimpleNamespace(sample=np.array([[4, distance], [4, 0], [4, 0]]), agreements=np.array([0, 1, 1]))
-    assert limit_outliers(screening, 1, None) == pytest.approx([factor, 1, 1])
+    directions = SimpleNamespace(sample=np.array([[4, distance], [4, 0], [4, 0]]), agreements=np.array([0, 1, 1]))
+    assert damp_outliers(make_updates(3), directions) == pytest.approx([factor, 1, 1])
 
 
 def test_without_f_the_screened_mean_is_the_mean():
@@ -184,14 +194,14 @@ def test_senders_that_are_a_little_more_alike_than_the_others_are_no_group():
 def test_a_sample_drops_its_harmful_updates_if_the_loss_rises_or_they_are_half(rise, effects, usual, kept, is_outvoted):
     """The tolerated rise is 0.2 % of the loss and the allowance. An absent member takes one of four places."""
     effects = np.array(effects, float)
-    validation = SimpleNamespace(arrays=SimpleNamespace(n=4), untrusted=np.arange(4), loss_before=500)
+    validation = SimpleNamespace(updates=make_updates(4), loss_before=500)
     validation.compute_loss = lambda factors: 500 + rise
     validation.measure_own_effects = lambda rows: effects
-    validation.choose_better = lambda usual, candidates, allowance: candidates[0]
-    state = SimpleNamespace(own_effect=np.zeros(4), is_outvoted=None, recent_spread=0)
+    validation.choose_better = lambda usual, other, allowance: other
+    state = SimpleNamespace(own_effect=np.zeros(4), is_outvoted=None, recent_spread=0, decision=np.zeros(4))
     state.initial_validation_loss = state.latest_validation_loss = 500
-    measured = Effects(np.arange(4), 500, effects / 3, 0, 1)
-    factors = drop_most_harmful(validation, np.array(usual), measured, 1, Population(4, lambda: [9]), state)
+    measured = Harms(Effects(np.arange(4), 500, effects / 3, 0), effects / 3, allowance=1)
+    factors = judge_sample(validation, np.array(usual), measured, Population(4, lambda: [9]), SimpleNamespace(), state)
     assert (factors.tolist(), state.is_outvoted) == (kept, is_outvoted)
 
 
@@ -261,9 +271,9 @@ def test_gross_faults_are_sought_in_a_seeded_sample(extras, seed, monkeypatch):
         seeds.append(generator.bit_generator.seed_seq.entropy)
         return choose_sample(sizes, generator)
 
-    monkeypatch.setattr(gross_faults, "choose_sample", record_seed)
+    monkeypatch.setattr(notation, "choose_sample", record_seed)
     AdaptiveMean(f=2)(USUAL, **extras)
-    assert seeds == [seed]
+    assert seeds[0] == seed
 
 
 def test_a_state_with_the_arrays_of_a_drift_but_not_its_values_damps_nothing():

@@ -10,11 +10,14 @@ from byzflow.errors import ExtraError
 from byzflow.passes import ArrayPasses
 from byzflow.rows import Rows
 from byzflow_aggregators.auto import vetted_mean
-from byzflow_aggregators.auto.array_limits import list_array_keys
-from byzflow_aggregators.auto.harm_scores import LossSizes
-from byzflow_aggregators.auto.screened_mean import ScreenedMean, Shares
-from byzflow_aggregators.auto.stretch import clip_by_stored_limits
-from byzflow_aggregators.auto.validation import Effects
+from byzflow_aggregators.auto.screened_mean import ScreenedMean
+from byzflow_aggregators.auto.steps import evidence
+from byzflow_aggregators.auto.steps.effects import LossSizes
+from byzflow_aggregators.auto.steps.group import find_useless_group
+from byzflow_aggregators.auto.steps.notation import list_array_keys
+from byzflow_aggregators.auto.steps.stretch import clip_by_stored_limits
+from byzflow_aggregators.auto.steps.updates import Updates
+from byzflow_aggregators.auto.steps.validation import Effects
 from byzflow_aggregators.auto.vetted_mean import VettedMean
 
 USUAL = 3 * np.eye(1, 40) + 4 * np.eye(30, 40, 1)  # each has the norm 5
@@ -120,7 +123,8 @@ def test_a_group_is_dropped_if_its_share_of_the_gain_is_within_chance(f, gain, m
     sample[1] = sample[0]
     state = SimpleNamespace(recent_gain=np.full(8, gain), recent_spread=1, sample_seed=0)
     state.initial_validation_loss = state.latest_validation_loss = 1
-    is_member = VettedMean(f)._find_useless_group(SimpleNamespace(sample=sample), np.arange(8), state)
+    updates = SimpleNamespace(n=8, f=f, judged=np.arange(8))
+    is_member = find_useless_group(updates, SimpleNamespace(sample=sample), SimpleNamespace(is_validated=True), state)
     assert is_member.tolist() == [row < members for row in range(8)]
 
 
@@ -137,35 +141,34 @@ def test_a_group_is_dropped_if_its_share_of_the_gain_is_within_chance(f, gain, m
     ],
 )
 def test_harm_is_material_above_a_strong_score_and_a_rise_beyond_chance(score, rise, spread, is_material):
-    """The loss has halved. The second sender is not measured in this round."""
+    """The loss has halved."""
     state = SimpleNamespace(harm_score=np.full(2, score), recent_rise=np.full(2, rise), recent_spread=spread)
-    state.recent_gain, state.has_material_harm = np.zeros((2, 2))
+    state.has_material_harm = np.zeros(2)
     sizes = LossSizes(2, 4, 2, (spread or 0) ** 0.5)
-    vetted_mean._track_rises(Effects(np.arange(1), 2, np.zeros(1), 0, 1), sizes, state)
+    evidence._find_material_harm(sizes, state)
     assert state.has_material_harm[1] == is_material
 
 
 @pytest.mark.parametrize(("rise", "loss", "unit"), [(0.5, 2, 0.5), (0, 2, 2e-6), (0, 0, 1e-100), (0, 1e200, 1e94)])
 def test_harm_is_measured_in_median_rises_but_not_in_rounding_errors(rise, loss, unit):
-    assert Effects(np.arange(3), loss, np.array([0, -rise, 1e99]), 0, 1).unit == pytest.approx(unit, abs=0)
+    assert Effects(np.arange(3), loss, np.array([0, -rise, 1e99]), 0).unit == pytest.approx(unit, abs=0)
 
 
 @pytest.mark.parametrize(("gain", "is_spared"), [(0.04, False), (0.041, True)])
 def test_a_sender_whose_gain_exceeds_chance_is_not_damped(gain, is_spared, monkeypatch):
+    """The first sender is not measured, and the spread becomes 1: a linear loss adds nothing to it."""
     spared = []
-    monkeypatch.setattr(vetted_mean, "damp_drivers", lambda *arguments: spared.append(arguments[-1]) or 1)
-    names = ("harm_score", "recent_rise", "has_opposed_harm", "decision")
-    state = SimpleNamespace(**{name: np.zeros(4) for name in names}, recent_gain=np.full(4, gain), recent_spread=1)
-    state.initial_validation_loss = state.latest_validation_loss = 1
-    state.sender_evidence = np.zeros((4, 6))
-    screening = SimpleNamespace(is_excluded=np.zeros(4, bool), agreements=np.ones(4), sample=np.eye(4))
-    validation = SimpleNamespace(shares=None, arrays=None, choose_better=lambda usual, *others: usual)
-    VettedMean(1)._choose_factors(validation, screening, np.arange(4), np.ones(4), np.ones(4), 0, state)
-    assert spared[0].tolist() == [is_spared] * 4
+    monkeypatch.setattr(vetted_mean, "damp_drift", lambda *arguments: spared.append(arguments[-1]) or np.ones(4))
+    state = {"recent_gain": [torch.tensor([gain])] * 4, "skipped_rounds": [None] + [torch.ones(1)] * 3}
+    run_round(
+        VettedMean(1), ROWS[:4], lambda step: 9 - step[1:].sum() - step[2], max_validated=3, recent_spread=1.25, **state
+    )
+    assert spared[0][0] == is_spared
 
 
 def test_a_stored_limit_never_lengthens_an_update_beyond_its_work():
     arrays = ArrayPasses(Rows.of(ROWS[:2]))
-    shares = Shares(np.ones(2), 1, 0, work=np.array([1.0, 4]))
+    updates = Updates(VettedMean(0), arrays)
+    updates.work = np.array([1.0, 4])
     limits = np.array([[*list_array_keys(arrays)[0], 99, 99, 99]])
-    assert clip_by_stored_limits(arrays, shares, limits).scales.tolist() == [[1, 0.25]]
+    assert clip_by_stored_limits(updates, limits)[0].tolist() == [[1, 0.25]]

@@ -4,12 +4,13 @@ import numpy as np
 import pytest
 
 from byzflow.aggregation.participation import aggregate_round
-from byzflow_aggregators.auto import adaptive_mean, gross_faults
+from byzflow_aggregators.auto import adaptive_mean
+from byzflow_aggregators.auto.steps import gross_faults, stretch_without_loss
 from tests.reference.adaptive import AdaptiveMeanReference
 
 THRESHOLDS = [
     (module, name)
-    for module in (adaptive_mean, gross_faults)
+    for module in (stretch_without_loss, gross_faults)
     for name in vars(module)
     if name.isupper() and name not in ("TINY", "MAX_NORM_RATIO")
 ]

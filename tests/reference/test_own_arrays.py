@@ -7,8 +7,8 @@ import pytest
 
 from byzflow.passes import ArrayPasses
 from byzflow.rows import Rows
-from byzflow_aggregators.auto.exclusion import resize_table
-from byzflow_aggregators.auto.own_arrays import OwnClipping, clip_own_arrays
+from byzflow_aggregators.auto.steps.notation import resize_table
+from byzflow_aggregators.auto.steps.own_arrays import OwnClipping, clip_own_arrays
 from tests.reference.own_arrays import FamilyReference
 
 MEMBERS = 14

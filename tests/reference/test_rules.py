@@ -102,29 +102,29 @@ QUICK_CASES = [
     ("vetted", TrainingSetup(lr=1.0, rounds=10, batch_size=400, start=1.0, has_other_objective=True)),
 ]
 MODULES = {
-    "screened": ("screened_mean", "array_limits", "exclusion"),
-    "vetted": ("vetted_mean", "groups", "validation", "harm_scores"),
+    "screened": ("notation", "updates", "directions", "outliers"),
+    "vetted": ("validation", "effects", "exclude", "group", "evidence"),
     "auto": ("drift",),
     "auto, without f": ("stretch",),
 }
 COLUMN_INDICES = {"SCORE", "EXCLUDED_ROUNDS", "IS_STRONG", "CAUSE", "AGREEMENT", "UNUSED", "COLUMNS"}
 NOT_VARIED = {"TINY", "MAX_CHANGE", "MIN_SCORE", "REPORT_DECAY", *COLUMN_INDICES}  # the first two stand for 0 and Inf
-# These are varied with the module that defines them, or with the rule that uses them.
-VARIED_ELSEWHERE = {("vetted", "MAX_STRETCH"), ("vetted", "PROGRESS_ROUNDS")}
 
 
 def list_thresholds():
+    """Each is varied with the first rule that uses it."""
     thresholds = {
-        ("screened", "SAMPLE_COORDINATES", 1024): None,
-        ("screened", "MIN_TELLING_SIZE_RATIO", 1.5): None,
-        ("auto, validated", "PROGRESS_ROUNDS", 10): None,
+        ("SAMPLE_COORDINATES", 1024): "screened",
+        ("MIN_TELLING_SIZE_RATIO", 1.5): "screened",
+        ("READMISSION", 0.5): "vetted",
+        ("PROGRESS_ROUNDS", 10): "auto, validated",
     }
     for rule, modules in MODULES.items():
         for module in modules:
-            for name, value in vars(import_module(f"byzflow_aggregators.{module}")).items():
+            for name, value in vars(import_module(f"byzflow_aggregators.auto.steps.{module}")).items():
                 if name.isupper() and isinstance(value, int | float) and name not in NOT_VARIED:
-                    thresholds.setdefault((rule, name, value))
-    return [entry for entry in thresholds if entry[:2] not in VARIED_ELSEWHERE]
+                    thresholds.setdefault((name, value), rule)
+    return [(rule, name, value) for (name, value), rule in thresholds.items()]
 
 
 def assert_rule_matches_reference(rule, training):

@@ -1,1 +1,1 @@
-"""The rules that "auto" selects at a server and in DDP, with their steps. Start with `vetted_mean`."""
+"""The rules that "auto" selects at a server and in DDP. The method `weights` of a server's rule lists its steps."""

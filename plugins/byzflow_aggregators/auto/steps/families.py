@@ -14,7 +14,7 @@ from collections.abc import Hashable, Iterator, Sequence
 import numpy as np
 
 from byzflow.passes import ArrayPasses
-from byzflow_aggregators.auto.exclusion import Mask, find_reference
+from byzflow_aggregators.auto.steps.notation import Mask, find_reference
 
 NUMBER = "#"
 # Without telling names, only its size sets a head apart from a backbone's layer with the same inputs.

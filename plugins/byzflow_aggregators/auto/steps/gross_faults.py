@@ -1,4 +1,4 @@
-"""The test by which the adaptive rules raise the f of a round: more than f updates are grossly off.
+"""Raise f under gross faults: a round in which more than f updates are grossly off tolerates any minority.
 
 An honest group with its own classes opposes the others too, so a direction alone never raises f.
 """
@@ -11,12 +11,22 @@ from typing import NamedTuple
 
 import numpy as np
 from numpy.linalg import norm
+from torch import Tensor
 
 from byzflow.gram import Floats
-from byzflow.passes import ArrayNorms, ArrayPasses, choose_sample
-from byzflow_aggregators.auto.array_limits import MAX_NORM_RATIO, TINY, clip_sample, compute_array_limits
-from byzflow_aggregators.auto.exclusion import Mask, find_reference
-from byzflow_aggregators.auto.states import GrossState
+from byzflow.operators import shared_state
+from byzflow.passes import ArrayNorms, ArrayPasses
+from byzflow_aggregators.auto.steps.directions import DirectionState
+from byzflow_aggregators.auto.steps.notation import (
+    MAX_NORM_RATIO,
+    TINY,
+    Mask,
+    clip_sample,
+    compute_array_limits,
+    find_reference,
+    pick_sample,
+)
+from byzflow_aggregators.auto.steps.updates import Updates
 
 MAX_MEAN_DISTANCE = 1.2  # from most updates, in their own norms
 # A count is a claim, so it must not excuse any norm.
@@ -33,6 +43,18 @@ MAX_STATISTICS_GAP = 100.0  # that of variances, if inputs are ten times as larg
 MAX_MODEL_SHARE = 0.5
 
 
+class GrossState:
+    """The memory of the test, which a peer has too."""
+
+    has_raised: int = shared_state(0)
+    usual_norm: float = shared_state(0.0)  # the peak of the (f + 1)-th largest norm, in the rounds without gross faults
+    peak_median: float = shared_state(0.0)  # of the norms, in the rounds that did not reverse the last step
+
+
+class RaisedState(GrossState, DirectionState):
+    raised_f: int | None = shared_state()  # None if the latest round kept its f
+
+
 class RoundFacts(NamedTuple):
     """What a receiver knows beside the updates. The arrays are (n,), and an unknown norm is 0."""
 
@@ -44,6 +66,25 @@ class RoundFacts(NamedTuple):
     sample_seed: int | None = None
     last_step: Floats | None = None
     """The last result, on the coordinates of that seed."""
+
+
+def raise_f_under_gross_faults(
+    updates: Updates,
+    model_norm: float,
+    state: RaisedState,
+    statistics_norms: Tensor | None = None,
+    last_step: Floats | None = None,
+) -> tuple[Updates, Mask]:
+    """Return the updates of a server with the f of this round, and which of them are gross."""
+    is_trusted = np.zeros(updates.n, bool) if updates.is_trusted is None else updates.is_trusted
+    statistics = np.zeros(updates.n) if statistics_norms is None else statistics_norms.double().numpy()
+    are_declared = updates.sizes is not None
+    facts = RoundFacts(updates.examples, are_declared, is_trusted, statistics, model_norm, state.sample_seed, last_step)
+    is_gross = find_gross_faults(updates.arrays, updates.f, facts, state)
+    if is_gross is None:
+        return updates, np.zeros(updates.n, bool)
+    state.raised_f = count_minority(updates.arrays)
+    return updates.with_f(state.raised_f), is_gross
 
 
 def count_minority(arrays: ArrayPasses) -> int:
@@ -65,8 +106,7 @@ def find_gross_faults(arrays: ArrayPasses, f: int, facts: RoundFacts, state: Gro
     allowances[facts.is_trusted] = np.inf
     work = (lengths / median).clip(1, allowances)
     scales, limits = compute_array_limits(ArrayNorms(*(values / work for values in arrays.norms)), f)
-    indices, positions = choose_sample(arrays.sizes * limits.any(1), np.random.default_rng(facts.sample_seed or 0))
-    values = arrays.pick_values(indices, positions)
+    values, indices = pick_sample(arrays, limits, np.random.default_rng(facts.sample_seed or 0))
 
     is_copy = _find_copies(values, (lengths > MAX_NORM_RATIO * median) & ~facts.is_trusted)
     has_far_statistics = facts.statistics / allowances > MAX_STATISTICS_GAP * _find_top(facts.statistics, minority)

@@ -13,17 +13,28 @@ from typing import NamedTuple
 import numpy as np
 
 from byzflow.gram import Floats, Indices
+from byzflow.operators import sender_state, shared_state
 from byzflow.passes import ArrayNorms, ArrayPasses
-from byzflow_aggregators.auto.array_limits import MAX_NORM_RATIO, compute_array_limits, list_array_keys
-from byzflow_aggregators.auto.exclusion import Mask, find_reference, resize_table
-from byzflow_aggregators.auto.families import find_families
-from byzflow_aggregators.auto.states import OwnerState
+from byzflow_aggregators.auto.steps.families import find_families
+from byzflow_aggregators.auto.steps.notation import (
+    MAX_NORM_RATIO,
+    Mask,
+    compute_array_limits,
+    find_reference,
+    list_array_keys,
+    resize_table,
+)
 
 NAME, SIZE, FAMILY, CLAIMANTS, HAS_MODEST_OWNER, L1, L2, PEAK, CLAIMED_ARRAYS, LAST_CLAIM, COLUMNS = range(11)
 """An array's row of `family_members`. From L1 on, each is the highest (f + 1)-th largest value of its family so far."""
 UNSEEN, UNCLAIMED, FIRST_CLAIM = 0, -1, 1
 MAX_IDLE_SHARE = 0.1  # not 0, since other sites may change the array by weight decay or rounding
 MAX_CLAIM_RATIO = 1.5  # below 2, so that nobody has another site's head beside its own
+
+
+class OwnerState:
+    family_members: Floats | None = shared_state()  # a row for each array of a personal family
+    array_claims: Floats = sender_state(vector=True)  # on those arrays, (n, members)
 
 
 class OwnClipping(NamedTuple):

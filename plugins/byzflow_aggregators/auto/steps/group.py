@@ -1,4 +1,4 @@
-"""Groups of updates that deviate from the others in one common direction, as under Min-Max, ALIE or PoisonedFL."""
+"""Step 5: leave out a group that deviates in one direction and does not help, as under Min-Max, ALIE or PoisonedFL."""
 
 from __future__ import annotations
 
@@ -8,12 +8,35 @@ from collections.abc import Iterator
 import numpy as np
 
 from byzflow.gram import Floats, Indices, matmul
-from byzflow_aggregators.auto.screened_mean import choose_partners, normalize_rows
+from byzflow_aggregators.auto.steps.directions import Directions, choose_partners
+from byzflow_aggregators.auto.steps.effects import Harms, LossSizes
+from byzflow_aggregators.auto.steps.exclude import Decision, ExclusionState
+from byzflow_aggregators.auto.steps.notation import Mask, normalize_rows
+from byzflow_aggregators.auto.steps.updates import Updates
 
 # In some tasks, all honest clients form clusters.
 COSINE_MARGIN = 0.3
 # Among many clients, the very nearest one is similar by chance.
 CLIENTS_PER_NEIGHBOUR = 20
+
+
+def find_useless_group(updates: Updates, directions: Directions, harms: Harms, state: ExclusionState) -> Mask:
+    """Return up to f members of the most coherent group that has not clearly lowered the loss."""
+    is_member: Mask = np.zeros(updates.n, bool)
+    if not harms.is_validated:  # the last group stays out
+        is_member[state.decision == Decision.IN_GROUP] = True
+        return is_member
+    if updates.f < 2:
+        return is_member
+    judged = updates.judged
+    min_gain = LossSizes.from_state(state).useful_gain
+    for group in iterate_groups(directions.sample[judged], np.random.default_rng(state.sample_seed)):
+        gains = state.recent_gain[judged[group]]
+        mean_gain = gains.sum() / max(np.count_nonzero(gains), 1)  # some have not had their turn
+        if mean_gain * len(group) / updates.n <= min_gain:
+            is_member[judged[group[: updates.f]]] = True
+            break
+    return is_member
 
 
 def iterate_groups(sample: Floats, generator: np.random.Generator) -> Iterator[Indices]:

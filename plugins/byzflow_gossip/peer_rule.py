@@ -1,0 +1,71 @@
+"""The rule of "auto" at a peer, as its steps. screened_gossip and adaptive_gossip choose which of them run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, ClassVar, Self
+
+import numpy as np
+
+from byzflow.bounds import Bounds
+from byzflow.operators import faults, param
+from byzflow.passes import ClippedSum, ScreenedMixing
+from byzflow_aggregators.auto.steps.directions import COLUMNS
+from byzflow_aggregators.auto.steps.notation import resize_table
+from byzflow_gossip.clamped_gossip import ClampedGossip
+from byzflow_gossip.steps.directions import compare_directions, exclude_opposed
+from byzflow_gossip.steps.drift import DRIFT_SCORE, PeerDriftState, damp_neighbours, list_moving_sizes
+from byzflow_gossip.steps.gross_faults import leave_out_gross_faults
+from byzflow_gossip.steps.peers import Peers, clip_models, make_weighting, weigh_models
+
+
+def mix_models(
+    peers: Peers,
+    state: Any,
+    *,
+    raise_f: bool = False,
+    damp_drift: bool = True,
+    fully_connected: bool = False,
+    recent_directions: bool = False,
+) -> ClippedSum:
+    """Return the sum of the models minus `round_start`. `state` has the parts of the steps that run."""
+    state.sender_evidence = resize_table(state.sender_evidence, DRIFT_SCORE + 1 if damp_drift else COLUMNS)
+    if raise_f:
+        peers = leave_out_gross_faults(peers, state)
+    mixing = weigh_models(peers)
+    clipping = clip_models(peers)
+    tests_drift = damp_drift and peers.f > 0
+    sizes = list_moving_sizes(peers, clipping, state) if tests_drift else np.array([peers.models.d])
+    agreements, coordinates = compare_directions(peers, sizes, fully_connected, recent_directions, state)
+    mixing = exclude_opposed(peers, mixing, agreements, coordinates, state)
+    if tests_drift:
+        mixing = damp_neighbours(peers, mixing, sizes, state)
+    return ClippedSum(clipping.scales, clipping.limits, mixing)
+
+
+@dataclass(frozen=True)
+class PeerRule(PeerDriftState, ScreenedMixing):
+    vectors: ClassVar[tuple[str, ...]] = ("round_start",)
+    per_row: ClassVar[tuple[str, ...]] = ("bridges",)
+    permutation_equivariant: ClassVar[bool] = False
+    starts_from_own: ClassVar[bool] = True
+    _stacked_state: ClassVar[tuple[str, ...]] = ("drift_origin", "frozen_arrays")
+    _damping_state: ClassVar[str] = "recent_damping"
+    f: int = faults("number of neighbours that may be Byzantine")
+    reference_index: int = param("index of the node's own model", 0, ge=0, kw_only=True)
+
+    @property
+    def _weighting(self) -> ClampedGossip:
+        return make_weighting(self.f, self.reference_index)
+
+    @property
+    def min_senders(self) -> int:
+        """2f + 1, and reference_index + 1."""
+        return self._weighting.min_senders
+
+    def bounds(self, n: int, f: int, d: int | None) -> Bounds:
+        return self._weighting.bounds(n, f, d)
+
+    def without(self, rejected: tuple[int, ...], n: int) -> Self:
+        """Return the aggregator with the index of the own row among the rows left."""
+        return self.starting_from(self._weighting.without(rejected, n).reference_index)
