@@ -46,7 +46,9 @@ def read_array(array: Array, shape: tuple[int, ...], dtype: np.dtype[Any]) -> ND
     if array.stype != "numpy.ndarray":
         raise BadArray(f"is serialised as {array.stype[:40]!r}, not as numpy.ndarray")
     start, header = _read_header(array.data)
-    if header.dtype.newbyteorder("=") != dtype.newbyteorder("=") and not (_is_float(header.dtype) and _is_float(dtype)):
+    is_native = header.dtype == _make_native(dtype)
+    is_convertible = is_native or (_is_float(header.dtype) and _is_float(dtype))
+    if not is_convertible and _make_native(header.dtype) != _make_native(dtype):
         raise BadArray(f"is {header.dtype}, {dtype} was sent")
     if header.shape != shape:
         raise BadArray(f"has shape {str(header.shape)[:60]}, {shape} was sent")
@@ -56,8 +58,10 @@ def read_array(array: Array, shape: tuple[int, ...], dtype: np.dtype[Any]) -> ND
     if not needed:
         return np.empty(shape, dtype)
     values = np.ndarray(shape, header.dtype, array.data, start, order="F" if header.fortran else "C")
+    if is_native:
+        return values
     with np.errstate(over="ignore"):  # a peer's values are checked elsewhere, without warnings
-        return values if header.dtype == dtype.newbyteorder("=") else values.astype(dtype)
+        return values.astype(dtype)
 
 
 def read_numeric(array: Array) -> NDArray[Any]:
@@ -86,6 +90,10 @@ def read_converted(array: Array, shape: tuple[int, ...], dtype: np.dtype[Any]) -
     return converted
 
 
+def _make_native(dtype: np.dtype[Any]) -> np.dtype[Any]:
+    return dtype if dtype.isnative else dtype.newbyteorder("=")
+
+
 def _is_float(dtype: np.dtype[Any]) -> bool:
     return dtype.kind == "f" and dtype.itemsize <= 8
 
@@ -93,24 +101,25 @@ def _is_float(dtype: np.dtype[Any]) -> bool:
 def encode_array(values: NDArray[Any]) -> Array:
     """Return the array as Flower sends it. The numbers are copied once; np.save and a buffer copy them twice."""
     values = np.asarray(values, order="C")
-    header = _encode_header(values.dtype.str, values.shape)
-    return Array(str(values.dtype), values.shape, "numpy.ndarray", b"".join((header, values.data)))
+    name, header = _encode_header(values.dtype, values.shape)
+    return Array(name, values.shape, "numpy.ndarray", b"".join((header, values.data)))
 
 
 def allocate_array(like: NDArray[Any]) -> tuple[Array, int]:
     """Return an array of the same shape and dtype, and the address of its numbers, which the caller must all write."""
-    header = _encode_header(like.dtype.str, like.shape)
+    name, header = _encode_header(like.dtype, like.shape)
     data = _allocate_bytes(None, len(header) + like.nbytes)
     address = np.frombuffer(data, np.uint8).ctypes.data
     ctypes.memmove(address, header, len(header))
-    return Array(str(like.dtype), like.shape, "numpy.ndarray", data), address + len(header)
+    return Array(name, like.shape, "numpy.ndarray", data), address + len(header)
 
 
 @lru_cache(maxsize=1024)
-def _encode_header(dtype: str, shape: tuple[int, ...]) -> bytes:
+def _encode_header(dtype: np.dtype[Any], shape: tuple[int, ...]) -> tuple[str, bytes]:
+    """Return the name of the dtype, which NumPy is slow to format, and the start of the file."""
     file = io.BytesIO()
-    np.lib.format.write_array_header_1_0(file, {"descr": dtype, "fortran_order": False, "shape": shape})
-    return file.getvalue()
+    np.lib.format.write_array_header_1_0(file, {"descr": dtype.str, "fortran_order": False, "shape": shape})
+    return str(dtype), file.getvalue()
 
 
 class _Header(NamedTuple):

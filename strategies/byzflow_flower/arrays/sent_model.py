@@ -26,6 +26,7 @@ from byzflow.errors import ModelError
 from byzflow.rows import Rows, Shifted
 from byzflow_flower.arrays.arithmetic import add_arrays, count_non_finite, subtract_arrays
 from byzflow_flower.arrays.npy import BadArray, encode_array, read_array, read_converted, read_dtype, read_numeric
+from byzflow_flower.arrays.records import copy_arrays
 
 Arrays = Mapping[str, NDArray[Any]]
 
@@ -117,11 +118,12 @@ class SentModel:
         if extra or (missing if not allow_partial else missing.issuperset(self.weights)):
             raise BadArray(f"other keys than sent:{_format_names(' missing', missing)}{_format_names(' extra', extra)}")
         arrays = {}
+        buffers = frozenset(self.buffers)
         for name, sent in self.arrays.items():
             if name in missing:
                 continue
             # FedAvg turns integer arrays into float64, and a client's model turns them back.
-            may_convert = sent.dtype == np.float64 or name in self.buffers
+            may_convert = sent.dtype == np.float64 or name in buffers
             read = read_converted if may_convert else read_array
             try:
                 arrays[name] = read(record[name], sent.shape, sent.dtype)
@@ -172,21 +174,25 @@ class SentModel:
 
     def apply_update(self, update: Arrays, buffers: Arrays) -> ArrayRecord:
         """Return the model after an update, with these buffers, and with the keys, order and dtypes sent."""
+        return copy_arrays(self.build_arrays(update, buffers))
+
+    def build_arrays(self, update: Arrays, buffers: Arrays) -> dict[str, Array]:
+        """Return the arrays of `apply_update`. The unchanged ones are those that were sent, and no copies."""
 
         def build_array(name: str) -> Array:
             if name in buffers:
                 return encode_array(buffers[name])
             return encode_array(add_arrays(self.arrays[name], update[name])) if name in update else self.record[name]
 
-        return ArrayRecord({name: build_array(name) for name in self.record})
+        return {name: build_array(name) for name in self.record}
 
-    def apply_update_for_strategy(self, update: dict[str, NDArray[Any]], restore_common: Restore) -> ArrayRecord:
+    def apply_update_for_strategy(self, update: dict[str, NDArray[Any]], restore_common: Restore) -> dict[str, Array]:
         """Return the model after an update, for a strategy to apply, without constants. Buffers stay unchanged.
 
         Buffers that are not floating-point become float64, because Flower's differential privacy multiplies arrays in
         place. `update` is emptied on the way, so that the memory never holds both as a whole.
         """
-        model = ArrayRecord()
+        model = {}
         for name, before in self.arrays.items():
             if name in update:
                 values = update.pop(name)
@@ -197,16 +203,16 @@ class SentModel:
                 model[name] = self.record[name] if before.dtype.kind == "f" else encode_array(before.astype(np.float64))
         return model
 
-    def restore_dtypes_and_buffers(self, record: ArrayRecord, buffers: Arrays) -> ArrayRecord:
+    def restore_dtypes_and_buffers(self, record: ArrayRecord, buffers: Arrays) -> dict[str, Array]:
         """Return a strategy's result with the dtypes sent and with these buffers. Other names stay as they are."""
         arrays: dict[str, Array] = {}
         for name, array in record.items():
             if name in buffers:
                 array = encode_array(np.asarray(buffers[name], self.arrays[name].dtype))
-            elif name in self.arrays and array.dtype != str(self.arrays[name].dtype):
+            elif name in self.arrays and array.dtype != self.record[name].dtype:
                 array = encode_array(np.asarray(array.numpy(), self.arrays[name].dtype))
             arrays[name] = array
-        return ArrayRecord(arrays)
+        return arrays
 
 
 def _format_names(label: str, names: set[str]) -> str:

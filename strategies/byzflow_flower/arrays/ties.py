@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Mapping
 
-from flwr.app import ArrayRecord
+from flwr.app import Array, ArrayRecord
 
 from byzflow.aggregation.model_arrays import find_tied_arrays
 from byzflow.errors import ArgumentError, SpecError, suggest_names
@@ -71,11 +71,9 @@ class Ties:
             )
         self._sent_back = frozenset(returned)
 
-    def copy_to_tied_names(self, model: ArrayRecord) -> ArrayRecord:
+    def copy_to_tied_names(self, model: Mapping[str, Array]) -> dict[str, Array]:
         """Return the model with the same array under both names of each tie."""
-        if not self.leaders:
-            return model
-        return ArrayRecord({name: model.get(self.leaders.get(name, name), array) for name, array in model.items()})
+        return {name: model.get(self.leaders.get(name, name), array) for name, array in model.items()}
 
 
 def _find_copy_marks(name: str) -> frozenset[str]:

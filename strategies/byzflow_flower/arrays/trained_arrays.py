@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 
-from flwr.app import ArrayRecord, Message
+from flwr.app import Array, ArrayRecord, Message
 
 from byzflow.errors import ModelError, SpecError
 
@@ -29,7 +29,7 @@ def select_trained_arrays(model: ArrayRecord, patterns: Sequence[str]) -> ArrayR
     return ArrayRecord(part)
 
 
-def add_frozen_arrays(part: ArrayRecord, sent_back: Collection[str], model: ArrayRecord) -> ArrayRecord:
+def add_frozen_arrays(part: Mapping[str, Array], sent_back: Collection[str], model: ArrayRecord) -> Mapping[str, Array]:
     """Return the trained part together with the unchanged arrays of the model, in the model's order.
 
     Arrays with names that the model does not have are kept. `sent_back` names the arrays that clients train.
@@ -38,4 +38,4 @@ def add_frozen_arrays(part: ArrayRecord, sent_back: Collection[str], model: Arra
         return part
     frozen = {name: array for name, array in model.items() if name not in sent_back}
     ordered = {name: frozen.get(name) or part[name] for name in model if name in frozen or name in part}
-    return ArrayRecord({**ordered, **{name: array for name, array in part.items() if name not in model}})
+    return ordered | {name: array for name, array in part.items() if name not in model}

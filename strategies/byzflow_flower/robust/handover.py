@@ -16,6 +16,7 @@ from flwr.serverapp.exception import AggregationError
 
 from byzflow.errors import FederationError, format_error
 from byzflow_flower.arrays.npy import BadArray, encode_array, read_numeric
+from byzflow_flower.arrays.records import select_records
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.claims import MAX_OWN_FACTOR, Claims, ProtectedClaims, get_value_layout, protect_claims
 from byzflow_flower.robust.metric_functions import (
@@ -134,9 +135,10 @@ class Handover:
     def set_models(self, models: Iterable[ArrayRecord]) -> None:
         """Put one model into each reply that the strategy gets, in the order of the replies."""
         for client, model in zip(self._clients, models, strict=True):
-            name = client.reply.arrays_name if client.reply.arrays_name in client.content.array_records else None
+            own_name = client.reply.arrays_name
+            name = own_name if own_name in select_records(client.content, ArrayRecord) else None
             client.content[name or self._arrays_name] = model.copy()  # strategies empty the records that they get
-            sent = client.reply.message.content.array_records[client.reply.arrays_name]
+            sent = client.reply.message.content[own_name]
             self._has_true_sizes &= sent.keys() == model.keys()
 
     def set_metric(self, name: str, values: Sequence[float]) -> None:
@@ -310,7 +312,7 @@ def _flatten_arrays(content: RecordDict) -> dict[Any, Any]:
     and an unreadable one is omitted.
     """
     values = {}
-    for record_name, record in content.array_records.items():
+    for record_name, record in select_records(content, ArrayRecord).items():
         for name, array in record.items():
             with suppress(BadArray):
                 numbers = read_numeric(array)

@@ -6,9 +6,10 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
-from flwr.app import Message
+from flwr.app import ConfigRecord, Message, MetricRecord
 
 from byzflow.verdicts.participants import format_examples
+from byzflow_flower.arrays.records import select_records
 from byzflow_flower.robust.claims import as_float
 
 OWNERS = "client|site|partition|node|host|hospital|clinic|center|centre|device|user|worker|silo|shard"
@@ -22,8 +23,8 @@ def read_identities(replies: Iterable[Message], weighted_by: str) -> tuple[dict[
     examples = {}
     for reply in filter(Message.has_content, replies):
         node = reply.metadata.src_node_id
-        content = reply.content
-        records: list[Mapping[str, object]] = [*content.metric_records.values(), *content.config_records.values()]
+        records: list[Mapping[str, object]] = [*select_records(reply.content, MetricRecord).values()]
+        records += select_records(reply.content, ConfigRecord).values()
         for record in records:
             for key, value in record.items():
                 if key == weighted_by and isinstance(value, int | float):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from logging import INFO, WARNING, getLogger
 from statistics import median_low
 from typing import TYPE_CHECKING, Any, cast
@@ -30,7 +31,6 @@ from byzflow_flower.robust.scores import Scores, choose_score_f
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.step import StepResult
 from byzflow_flower.robust.update_loss import choose_array_f
-from byzflow_flower.robust.watched_reply import copy_arrays
 
 if TYPE_CHECKING:
     from byzflow_flower.robust.strategy import Robust
@@ -220,9 +220,9 @@ class InnerStrategy:
         sizes = self._participants.list_declared_sizes([reply.node_id for reply in replies])
         examples = sizes or self._cap_claimed_examples(replies, settings.examples_cap)
         examples = examples[: len(replies)]  # declared sizes go on with those of missing nodes
-        self._model.buffers = {**self._compute_buffers(buffer_rule, replies, array_f, examples), **result.statistics}
+        self._model.buffers = self._compute_buffers(buffer_rule, result, array_f, examples)
         all_floats = bool(self._privacy_wrappers)
-        model = copy_arrays(self._model.apply_update(result.update, result.restore_common, all_floats))
+        model = self._model.apply_update(result.update, result.restore_common, all_floats)
         scores = self._prepare_scores("train", settings)
         handover = Handover(replies, scores, f, self._choose_training_protection(), self.guard)
         if self._gets_own_replies:
@@ -358,14 +358,15 @@ class InnerStrategy:
             return [median_low(claims)] * len(claims) if claims else []
         return [min(claim, cap) for claim in claims]
 
-    def _compute_buffers(self, rule: str, replies: Sequence[Reply], f: int, examples: Sequence[float]) -> Arrays:
+    def _compute_buffers(self, rule: str, result: StepResult, f: int, examples: Sequence[float]) -> Arrays:
         """Return the next buffers by "mean", "server" or else the median, without those left to the strategy."""
         if rule == "server":
             return self._model.sent.buffer_values
         origin = self._model.origin
         if rule != "mean":
-            return compute_median_buffers(origin, replies, f)
-        buffers = compute_mean_buffers(origin, replies, examples)
+            others = tuple(name for name in origin.buffers if name not in result.statistics)
+            return {**compute_median_buffers(replace(origin, buffers=others), result.replies, f), **result.statistics}
+        buffers = compute_mean_buffers(origin, result.replies, examples)
         if self._gets_own_replies:  # the strategy averages the floating ones itself
             return {name: values for name, values in buffers.items() if values.dtype.kind != "f"}
         return buffers

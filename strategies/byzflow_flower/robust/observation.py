@@ -7,9 +7,12 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from flwr.app import ConfigRecord
+
 from byzflow.aggregation.monitor import Observation
 from byzflow.aggregation.monitor_sample import sample_updates
 from byzflow.verdicts.evaluations import EXAMPLES
+from byzflow_flower.arrays.records import select_records
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.parts import group_weights_by_senders
@@ -49,6 +52,6 @@ def read_loss(reply: Reply) -> float:
 
 def read_evaluation(reply: Reply, weighted_by: str) -> dict[str, Any]:
     """Return a client's number of examples and its other metrics, in either of Flower's APIs."""
-    metrics = {**reply.metrics, **reply.message.content.config_records.get(REPORTED, {})}
+    metrics = {**reply.metrics, **select_records(reply.message.content, ConfigRecord).get(REPORTED, {})}
     others = {name: value for name, value in metrics.items() if name not in (weighted_by, EXAMPLES)}
     return {EXAMPLES: reply.examples, **others}

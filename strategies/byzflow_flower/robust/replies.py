@@ -9,6 +9,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from logging import getLogger
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -20,6 +21,7 @@ from byzflow.aggregation.participation import find_common_rejection
 from byzflow.common.name_lists import join_names
 from byzflow.verdicts.rounds import ERROR_PREFIX, MAX_NAMES
 from byzflow_flower.arrays.npy import BadArray
+from byzflow_flower.arrays.records import select_records
 from byzflow_flower.arrays.sent_model import SentModel, describe_non_finite
 from byzflow_flower.audit.round_audit import NO_REPLY as NO_REPLY
 from byzflow_flower.audit.round_audit import Rejection
@@ -56,7 +58,7 @@ class Reply:
     arrays_name: str = ""
     arrays: dict[str, NDArray[Any]] = field(default_factory=dict)
 
-    @property
+    @cached_property
     def node_id(self) -> int:
         return self.message.metadata.src_node_id
 
@@ -183,7 +185,8 @@ def describe_error(reply: Message) -> str:
 
 
 def _parse_reply(message: Message, weighted_by: str, sent: SentModel | None) -> Reply:
-    weighted = [(name, record) for name, record in message.content.metric_records.items() if weighted_by in record]
+    metric_records = select_records(message.content, MetricRecord)
+    weighted = [(name, record) for name, record in metric_records.items() if weighted_by in record]
     metrics_name, metrics = weighted[0] if weighted else get_only_record(message, MetricRecord)
     if weighted_by not in metrics:
         raise NoExamples(f"metric {weighted_by!r} is missing")
@@ -205,7 +208,7 @@ def _parse_reply(message: Message, weighted_by: str, sent: SentModel | None) -> 
 
 def get_only_record(message: Message, kind: type[Record]) -> tuple[str, Record]:
     """Return the only record of this kind in the message, with its name. Raises BadReply for none or several."""
-    records = [(name, record) for name, record in message.content.items() if isinstance(record, kind)]
+    records = list(select_records(message.content, kind).items())
     if len(records) != 1:
         raise BadReply(f"it holds {len(records)} {kind.__name__}s, must be 1")
     return records[0]

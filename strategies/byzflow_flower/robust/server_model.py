@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
 from logging import getLogger
 from typing import Any
 
@@ -15,6 +16,7 @@ from numpy.typing import NDArray
 from byzflow.aggregation.common_numbers import Restore
 from byzflow.common.name_lists import join_names
 from byzflow_flower.arrays.npy import encode_array
+from byzflow_flower.arrays.records import copy_arrays
 from byzflow_flower.arrays.sent_model import Arrays, SentModel
 from byzflow_flower.arrays.ties import Ties
 from byzflow_flower.arrays.trained_arrays import add_frozen_arrays, extract_sent_model, select_trained_arrays
@@ -75,10 +77,12 @@ class ServerModel:
 
         An array counts as returned, or as left out, if more than f clients agree. So malicious ones end no run.
         """
-        senders = Counter(name for reply in replies for name in reply.arrays)
+        senders = Counter(chain.from_iterable(reply.arrays for reply in replies))
         # A strategy may attach arrays to the model, as FedPer does with a head. It does not expect them back.
-        unexpected = {name for name in self._attached if 2 * senders[name] <= len(replies)}
-        self.record = ArrayRecord({name: array for name, array in self.record.items() if name not in unexpected})
+        self.record = self.record.copy()
+        for name in self._attached:
+            if 2 * senders[name] <= len(replies):
+                self.record.pop(name, None)
         if not (sent_back := {name for name, count in senders.items() if count > f}):
             return
         left_out = {name for name in self.record if name not in sent_back and len(replies) - senders[name] > f}
@@ -113,7 +117,7 @@ class ServerModel:
         for name, array in arrays.items():
             if all_floats and np.dtype(array.dtype).kind != "f":
                 arrays[name] = encode_array(array.numpy().astype(np.float64))
-        return ArrayRecord(arrays)
+        return copy_arrays(arrays)
 
     def with_client_arrays(self, reply: Reply, model: ArrayRecord) -> ArrayRecord:
         """Return `model` with the client's own values for all arrays whose next values are not decided yet."""
@@ -123,4 +127,4 @@ class ServerModel:
     def finalize_model(self, arrays: ArrayRecord) -> ArrayRecord:
         """Return the model that is sent out next, with the dtypes sent, new buffers and all untrained arrays."""
         restored = self.sent.restore_dtypes_and_buffers(arrays, self.buffers)
-        return self.ties.copy_to_tied_names(add_frozen_arrays(restored, self.sent.arrays, self.record))
+        return copy_arrays(self.ties.copy_to_tied_names(add_frozen_arrays(restored, self.sent.arrays, self.record)))

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
-from flwr.app import Array, ArrayRecord
+from flwr.app import Array
 
 from byzflow import Operator
 from byzflow.aggregation.server_loss import Loss
 from byzflow.engine.array_passes import Addresses, ModelLoss
 from byzflow_flower.arrays.npy import allocate_array
+from byzflow_flower.arrays.records import copy_arrays
 from byzflow_flower.arrays.sent_model import Arrays
 from byzflow_flower.arrays.trained_arrays import add_frozen_arrays
 from byzflow_flower.robust.server_model import ServerModel
@@ -36,7 +37,7 @@ class UpdateLoss(ModelLoss):
 
     def __call__(self, update: Arrays) -> Any:
         self._written.clear()
-        return self._evaluate(self._model.sent.apply_update(update, self._buffers))
+        return self._evaluate(self._model.sent.build_arrays(update, self._buffers))
 
     def evaluate_written(self, names: Sequence[str], write: Callable[[Addresses, Addresses], None]) -> Any:
         sent = self._model.sent
@@ -49,14 +50,13 @@ class UpdateLoss(ModelLoss):
             self._written[name], address = allocate_array(start)
             addresses.append(address)
         write([start.ctypes.data for start in starts], addresses)
-        trained = sent.apply_update({}, self._buffers)
+        trained = sent.build_arrays({}, self._buffers)
         for name in names:
             trained[name] = self._written[name]
         return self._evaluate(trained)
 
-    def _evaluate(self, trained: ArrayRecord) -> Any:
+    def _evaluate(self, trained: Mapping[str, Array]) -> Any:
         model = self._model
         whole = add_frozen_arrays(trained, model.sent.record, model.record)
-        for name in whole.keys() - model.record.keys():
-            del whole[name]
-        return self._server_loss(model.ties.copy_to_tied_names(whole))
+        kept = {name: array for name, array in whole.items() if name in model.record}
+        return self._server_loss(copy_arrays(model.ties.copy_to_tied_names(kept)))

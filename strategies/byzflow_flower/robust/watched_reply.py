@@ -6,7 +6,6 @@ the same objects, so the step may change them. The first read gives all of them 
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
@@ -65,11 +64,6 @@ def pause_watching(replies: Iterable[Message]) -> Iterator[None]:
     finally:
         for watch in watches:
             watch.start()
-
-
-def copy_arrays(model: ArrayRecord) -> ArrayRecord:
-    """Return a model that shares its bytes with this one, but no `Array`. Reading one is no read of the other."""
-    return ArrayRecord({name: copy.copy(array) for name, array in model.items()})
 
 
 def _get_watched_attribute(value: Any, name: str) -> Any:

@@ -15,10 +15,11 @@ from typing import Any
 from flwr.app import ArrayRecord, Message, MetricRecord
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
+from byzflow_flower.arrays.records import select_records
 from byzflow_flower.internals import CHECK_REPLIES_STEP, UncheckedFedAvg
 from byzflow_flower.robust.metric_functions import is_from_flower
 from byzflow_flower.robust.start_call import StartCall
-from byzflow_flower.robust.watched_reply import copy_arrays, pause_watching
+from byzflow_flower.robust.watched_reply import pause_watching
 
 TRAIN_STEPS = ("aggregate_train", "aggregate_fit", CHECK_REPLIES_STEP)
 EVALUATE_STEPS = ("aggregate_evaluate", CHECK_REPLIES_STEP)
@@ -110,7 +111,7 @@ def wrap_with_robust_average(strategy: Strategy, finish_model: Callable[[ArrayRe
     """Return the same strategy, with its state, for replies that all carry one model.
 
     A strategy that is no FedAvg is returned unchanged. `finish_model` turns the result of Flower's own class into the
-    model that is sent out next.
+    model that is sent out next, with arrays of its own.
     """
     if not isinstance(strategy, FedAvg):
         return strategy
@@ -139,8 +140,8 @@ class _SameModelFedAvg(UncheckedFedAvg):
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Return that model. If the replies differ, return their average."""
         replies = list(replies)
-        models = [next(iter(reply.content.array_records.values())) for reply in replies]
-        if not models or any(list(map(id, model.values())) != list(map(id, models[0].values())) for model in models):
+        models = [next(iter(select_records(reply.content, ArrayRecord).values())) for reply in replies]
+        if len({tuple(map(id, model.values())) for model in models}) != 1:
             return super().aggregate_train(server_round, replies)
         contents = [reply.content for reply in replies]
         return models[0].copy(), self.train_metrics_aggr_fn(contents, self.weighted_by_key)
@@ -158,7 +159,7 @@ class _FinishingStep:
         replies = list(replies)
         with pause_watching(replies):
             arrays, metrics = super().aggregate_train(server_round, replies)  # type: ignore[misc]
-            return arrays and copy_arrays(self._finish_model(arrays)), metrics
+            return arrays and self._finish_model(arrays), metrics
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> Any:
         replies = list(replies)

@@ -1,0 +1,23 @@
+"""Flower's records, without the time that its own accessors and constructors take for each client and array."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeVar
+
+from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
+
+Record = TypeVar("Record", ArrayRecord, MetricRecord, ConfigRecord)
+
+
+def select_records(content: RecordDict, kind: type[Record]) -> dict[str, Record]:
+    """Return the records of one kind. Flower's `array_records` and the like check and store each record again."""
+    return {name: record for name, record in content.items() if isinstance(record, kind)}
+
+
+def copy_arrays(model: Mapping[str, Array]) -> ArrayRecord:
+    """Return a model that shares its bytes with this one, but no `Array`. Reading one is no read of the other."""
+    record = ArrayRecord()
+    for name, array in model.items():
+        record[name] = Array(array.dtype, tuple(array.shape), array.stype, array.data)
+    return record
