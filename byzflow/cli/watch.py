@@ -8,6 +8,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
+from time import process_time
 from typing import TYPE_CHECKING
 
 import click
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from byzflow.verdicts.files import RunFile
 
 POLL_INTERVAL_S = 0.5
+MAX_BUSY_SHARE = 0.05  # of one core, which the run itself may need
 PACE_LINES = 2
 
 
@@ -32,7 +34,8 @@ def command(file: Path, as_json: bool) -> None:
     """Monitor the participants and verdict of a running job, until Ctrl-C.
 
     FILE is Flower's audit_file, a federation's metrics.file (.jsonl), or Lightning's faults.jsonl. It need not exist
-    yet. A stall is reported when a round takes five times longer than usual.
+    yet. A stall is reported when a round takes five times longer than usual. A run with many rounds is shown less
+    often, so that judging it takes at most 5% of a core.
     """
     from byzflow.common.console import Console
     from byzflow.verdicts.files import RunFile
@@ -50,10 +53,16 @@ def command(file: Path, as_json: bool) -> None:
 
 
 def _follow_file(run: RunFile) -> Iterator[bool]:
-    """Yield whether the file has changed, again and again, until the user ends the program."""
+    """Yield whether the file has changed, again and again, until the user ends the program.
+
+    A verdict needs all rounds, because a late one can withdraw an early accusation. So the pauses grow with the time
+    that it takes, and the rounds of a pause are judged together.
+    """
     while True:
-        yield run.read_new()
-        time.sleep(POLL_INTERVAL_S)
+        has_changed = run.read_new()
+        start = process_time()
+        yield has_changed
+        time.sleep(max(POLL_INTERVAL_S, (process_time() - start) / MAX_BUSY_SHARE))
 
 
 def _show_live_view(run: RunFile, console: Console) -> None:

@@ -1,6 +1,7 @@
 """`byzflow run`, `watch` and `report` give one verdict, from files of today and of earlier releases."""
 
 import json
+import math
 import re
 
 import pytest
@@ -87,6 +88,31 @@ def test_watch_prints_each_change_until_the_keyboard_ends_it(tmp_path, monkeypat
     result = invoke_cli("watch", path, "--json")
     assert (result.exit_code, "waiting for" in result.stderr) == (0, True)
     assert [json.loads(line)["suspects"] for line in result.stdout.splitlines()] == [[], ["node 1"]]
+
+
+def test_watch_judges_the_rounds_of_a_long_run_together(tmp_path, monkeypatch):
+    path = tmp_path / "r.jsonl"
+    path.write_text(make_audit_json_line(0))
+    judged = []
+    written = 1
+
+    def write_a_round_each_second(seconds):
+        nonlocal written
+        if judged[-1] == 300:
+            raise KeyboardInterrupt
+        total = min(300, written + math.ceil(seconds))
+        with path.open("a") as file:
+            file.writelines(map(make_audit_json_line, range(written, total)))
+        written = total
+
+    judge = RunFile.judge
+    monkeypatch.setattr(RunFile, "judge", lambda run: judged.append(len(run.rounds)) or judge(run))
+    monkeypatch.setattr(watch, "process_time", lambda: 0.01 * sum(judged))  # for each round of each verdict
+    monkeypatch.setattr(watch.time, "sleep", write_a_round_each_second)
+    result = invoke_cli("watch", path, "--json")
+    assert judged[:4] == [1, 2, 3, 4]
+    assert sum(judged) < 10 * 300  # a verdict for each round would read 45,150
+    assert json.loads(result.stdout.splitlines()[-1])["last_round"] == 300
 
 
 def test_of_1000_clients_the_suspect_is_shown_and_its_name_stays_text(tmp_path, capsys):
