@@ -98,8 +98,5 @@ def infer_source(sentence: str) -> Source:
     return Source.VALIDATION if "validation loss" in sentence else Source.OTHER
 
 
-read_old_source = infer_source
-
-
 def _round_size(size: float) -> str:
     return format(float(f"{size:.2g}"), ",g")

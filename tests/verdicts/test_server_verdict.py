@@ -14,7 +14,7 @@ from byzflow.aggregation import absent_senders, state
 from byzflow.operators import LossReport, Source, make_exclusion, param
 from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import judge_rounds
-from byzflow_aggregators.auto.screened_mean import ScreenedMean
+from byzflow_aggregators.auto.adaptive_mean import AdaptiveMean
 
 
 def aggregate_random_updates(server, senders, factors=None, seed=0):
@@ -138,12 +138,12 @@ def test_new_ids_displace_no_evidence_and_absent_senders_are_not_explained(monke
     run_rounds_and_make_verdict(server, {0: -9})
     run_rounds_and_make_verdict(server, {0: -9, 1: 9}, rounds=2)
     calls = Counter()
-    explain = ScreenedMean.explain_exclusion
-    monkeypatch.setattr(ScreenedMean, "explain_exclusion", lambda *args: calls.update([number]) or explain(*args))
+    explain = AdaptiveMean.explain_exclusion
+    monkeypatch.setattr(AdaptiveMean, "explain_exclusion", lambda *args: calls.update([number]) or explain(*args))
     for number in range(1, 41):
         outcome = aggregate_random_updates(server, range(7 * number, 7 * number + 7), seed=number)
     assert list(outcome.suspects) == list(outcome.excluded) == [0]
-    assert calls[40] == calls[1]
+    assert calls[40] == calls[1] > 0
     assert len(server.state_dict()["tensors"]) < 80
     assert len(server._runner.state["sender_evidence"]) < 80
     resumed.load_state_dict(server.state_dict())
