@@ -83,7 +83,7 @@ class TrainedModel:
         """Raise ModelError: only a model without a description gets here."""
         raise ModelError(
             "the model has no description of its data: call load_model(file, Net()).module on inputs that you "
-            "prepare, or train it anew with `byzflow run`"
+            "prepare, or train it anew with `byzflow run`, without resuming"
         )
 
     @property

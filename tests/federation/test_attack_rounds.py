@@ -3,6 +3,7 @@
 import re
 from dataclasses import dataclass
 from functools import partial
+from importlib.resources import files
 from inspect import getsource
 from typing import ClassVar
 
@@ -12,6 +13,8 @@ import torch
 from torch import nn
 
 import byzflow
+from byzflow.config.config import parse_config
+from byzflow.experiments.identity import resolve_id_settings
 from byzflow.federation import HonestNode, Rounds
 from byzflow.testing import check_operator
 from byzflow_lightning import AttackedDDP, GossipTraining, VirtualWorkers
@@ -26,6 +29,7 @@ from tests.lightning.flower_clients import (
     Message,
     RecordDict,
 )
+from tests.packaging.temporary_plugins import install_plugin, temp_site_packages  # noqa: F401 (a fixture)
 
 from byzflow_flower import AttackedGrid  # isort: skip  # after the module that filters Flower's warnings
 from byzflow_flower.mods import send  # isort: skip
@@ -303,3 +307,24 @@ def test_a_federation_passes_its_round_whoever_is_sampled_or_receives(graph, fra
 @pytest.mark.parametrize("attack", [Forgetful(f=1), Sleeper(f=1), Insider(f=1)], ids=str)
 def test_check_operator_passes_the_documented_arguments(attack):
     check_operator(attack)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("attack", "federation", "is_outdated"),
+    [
+        ("delayed", {"topology": "ring"}, True),
+        ("delayed", {"fraction": 0.8}, True),
+        ("delayed", {}, False),
+        ("switching(first=ipm, second=alie)", {"fraction": 0.8}, True),
+        ("switching(first=ipm, second=alie)", {"topology": "ring"}, False),
+        ("gaussian", {"fraction": 0.8}, False),
+        ("backdoor(until=3)", {"fraction": 0.8}, False),
+    ],
+)
+def test_runs_whose_attack_counted_its_calls_are_outdated(attack, federation, is_outdated, temp_site_packages):  # noqa: F811
+    source = (files("byzflow.cli") / "templates" / "plugin" / "byzflow_midpoint_attack.py").read_text()
+    install_plugin(temp_site_packages, "delayed", source.replace("byzflow_midpoint_attack", "delayed"))
+    settings = {"federation": federation, "nodes": {"honest": 9, "byzantine": 1}, "attack": {"name": attack}}
+    config = parse_config(settings | {"aggregation": {"aggregator": "median"}}, "file")
+    assert ("attack rounds" in resolve_id_settings(config)) == is_outdated
