@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from byzflow.config.config import Config, is_data_path, replace_keys
+from byzflow.config.foreign_formats import find_reader
 from byzflow.config.typed_file import read_config_file
 from byzflow.errors import SpecError
 from byzflow.experiments import identity
@@ -236,8 +237,7 @@ def find_earlier_translation(
 
 
 def _translate_as_0_3(data: Mapping[str, Any], source: str) -> dict[str, Any]:
-    from byzflow_compat import byzfl
-
+    byzfl = find_reader(data, tables=())  # the module byzflow_compat.byzfl
     tables = byzfl._read_tables(data, source, lambda text: None)
     if byzfl._as_list(tables["model"].get("optimizer_name", "SGD")) != ["SGD"]:
         raise SpecError(f"{source}: model.optimizer_name: byzflow 0.3 had only SGD")
@@ -253,7 +253,7 @@ def _translate_as_0_3(data: Mapping[str, Any], source: str) -> dict[str, Any]:
         weight_decay=0.0,
         batch_size=25,
     )
-    return byzfl._translate_sweep(tables, byzfl._drop_null_keys(data), vocabulary, source)
+    return dict(byzfl._translate_sweep(tables, byzfl._drop_null_keys(data), vocabulary, source))
 
 
 # The defaults, `validated_mean` and `data.reader` up to 0.15

@@ -27,7 +27,6 @@ from tests.packaging.temporary_plugins import (
         ("layerwise(rule=auto)", "sign_flip", "inline", False),
         ("gas(rule=nnm | auto, p=2)", "sign_flip", "inline", False),
         ("auto", "opt_ipm(evaluations=20)", "inline", True),
-        ("auto", "adaptive_backdoor", "thread:", False),
         ("clipping(c=1) | auto", "label_flip", "thread:", True),
     ],
 )

@@ -1,0 +1,59 @@
+"""`data.server_share` is refused where no server would validate on the withheld samples."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from byzflow.cli import group
+from byzflow.config.resolved import Resolved
+
+RUN = """
+federation.rounds = 2
+nodes.count = 5
+data = {name = "synthetic", server_share = 0.2}
+model.name = "softmax"
+aggregation.f = 1
+"""
+GOSSIP = "federation.topology=complete"
+
+
+@pytest.fixture(autouse=True)
+def run_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("run.toml").write_text(RUN)
+
+
+def invoke_run(*settings: str, command: tuple[str, ...] = ("run", "--json")) -> Result:
+    words = [word for setting in settings for word in ("--set", setting)]
+    return CliRunner().invoke(group, [*command, "run.toml", *words], catch_exceptions=False)
+
+
+@pytest.mark.parametrize(
+    ("command", "settings", "reason"),
+    [
+        (("run",), [GOSSIP], "gossip has none"),
+        (("node", "--id", "0"), [GOSSIP], "gossip has none"),
+        (("run",), ["nodes.byzantine=1", "nodes.backend=thread:", "attack.name=adaptive_backdoor"], "nodes.backend"),
+    ],
+)
+def test_it_is_refused_in_one_line(command: tuple[str, ...], settings: list[str], reason: str) -> None:
+    result = invoke_run(*settings, command=command)
+    assert result.exit_code == 2
+    (line,) = result.stderr.splitlines()
+    assert "data.server_share" in line
+    assert reason in line
+
+
+def test_a_stored_run_of_gossip_resumes_on_its_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(Resolved, "check_server_share", lambda *_, **__: None)
+        whole = invoke_run(GOSSIP)
+        invoke_run(GOSSIP, "federation.rounds=1", "federation.checkpoint=saved")
+    resumed = invoke_run(GOSSIP, "federation.checkpoint=saved", "federation.resume=true")
+    assert resumed.exit_code == 0, resumed.output
+    end, expected = (json.loads(result.stdout.splitlines()[-1]) for result in (resumed, whole))
+    assert end["metrics"] == expected["metrics"]
