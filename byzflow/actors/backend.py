@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from inspect import iscoroutinefunction, isfunction, signature
 from typing import Any, ClassVar, Self
 
 from byzflow.actors.host import Route
@@ -70,15 +69,3 @@ class Backend(ABC):
     @abstractmethod
     async def close(self) -> None:
         """End the worker and all its objects. Running calls raise WorkerDied. A second call does nothing."""
-
-
-def make_task_pool(backend: Backend, size: int | None) -> Tasks | None:
-    """Return the pool of a backend whose class overrides `Backend.tasks`; None for any other backend.
-
-    A plugin's backend may be older than this method, and have an attribute or another method with its name.
-    """
-    method = type(backend).tasks
-    if not isfunction(method) or iscoroutinefunction(method) or len(signature(method).parameters) != 2:
-        return None
-    pool: Tasks | None = method(backend, size)
-    return pool if hasattr(pool, "__aenter__") else None

@@ -51,7 +51,7 @@ class Unpickler(pickle._Unpickler):
     dispatch[pickle.BUILD[0]] = _build
 
 
-_build_plainly = pickle._Unpickler.dispatch[pickle.BUILD[0]]
+_build_plainly: Any = pickle._Unpickler.dispatch[pickle.BUILD[0]]
 
 
 def _restore_again(instance: object) -> None:

@@ -15,6 +15,7 @@ from byzflow.errors import ActorError, GraphError
 from byzflow.federation import RoundReport, Supervision
 from byzflow.graph import Message
 from byzflow.upgrade.states import INTEGRATIONS, import_tables
+from byzflow_compat.byzpy import OperatorExecutor
 
 OLD_CLASS = b"cbyzflow.federation.supervision\nSupervision\n."
 OLD_MESSAGE = {"message_type": "gradient", "payload": 3, "sender": None, "round": None}
@@ -72,6 +73,33 @@ def test_a_subclass_is_converted_with_its_own_attributes(cls):
     assert (type(message), message.type, message.value, message.note) == (cls, "gradient", 3, "mine")
     assert "payload" not in vars(message)
     assert vars(message).get("loads", 1) == 1
+
+
+def test_an_old_executor_gets_the_name_of_its_node():
+    assert pickle.loads(pickle_with_state(OperatorExecutor, {"operator": None})).node_name == "result"
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda: byzflow.aggregate("mean", torch.ones(2, 2), rows=torch.ones(2, 2)),
+        lambda: byzflow.aggregate("mean", torch.ones(2, 2), spec="median"),
+        lambda: byzflow.attack("sign_flip", torch.ones(2, 2), f=1, spec="alie"),
+        lambda: byzflow.Federation([], "star", defence="median"),
+        lambda: byzflow.Federation([], "star", quorum=2),
+        lambda: byzflow.AttackNode("sign_flip", step="honest_gradient"),
+    ],
+)
+def test_a_removed_argument_is_an_error(call):
+    with pytest.raises((TypeError, byzflow.ByzflowError), match=r"'?(rows|spec|defence|quorum|step)\b"):
+        call()
+
+
+@pytest.mark.parametrize("argument", ["checkpoint", "supervision"])
+def test_a_text_in_the_place_of_settings_is_an_error(argument):
+    nodes = [byzflow.LearnerNode(torch.nn.Linear(2, 2), (torch.ones(2, 2), torch.arange(2))) for _ in range(3)]
+    with pytest.raises(byzflow.ByzflowError, match=f"{argument}.*{argument.capitalize()}"):
+        byzflow.Federation(nodes, "star", "median", **{argument: "run"})
 
 
 def test_a_sink_of_metrics_in_old_settings_still_reports():
