@@ -84,7 +84,9 @@ def describe_unpickling_problem(name, attributes):
         return "is no class"
     today = list_attributes(cls)
     if hasattr(cls, "__struct_fields__") or issubclass(cls, tuple):
-        return "" if today[: len(attributes)] == attributes else "is stored by position: add fields at the end"
+        places = zip(attributes, today, strict=False)
+        is_kept = len(today) >= len(attributes) and all(new in (old, f"_{old}") for old, new in places)
+        return "" if is_kept else "is stored by position: add fields at the end, and make a removed one private"
     if dataclasses.is_dataclass(cls) and "__slots__" in vars(cls):
         return "" if today == attributes else "is stored by position, without defaults"
     setters = [vars(base).get("__setstate__") for base in cls.__mro__ if base.__module__.startswith("byzflow")]
