@@ -101,7 +101,7 @@ def resolve_split_settings(config: Config, table: Mapping[str, Any]) -> dict[str
 
 
 def is_folder(config: Config) -> bool:
-    return config.data._reader is None and is_data_path(config.data.name) and Path(config.data.name).is_dir()
+    return config.data.reader is None and is_data_path(config.data.name) and Path(config.data.name).is_dir()
 
 
 def finds_unpaired_test_files(config: Config) -> bool:
@@ -111,7 +111,7 @@ def finds_unpaired_test_files(config: Config) -> bool:
 def holds_out_recognized_people(config: Config) -> bool:
     """Return whether a run splits by a column that only its name shows to be the person. False if its data fail."""
     data = config.data
-    if data.person is not None or data._reader is not None or not is_data_path(data.name):
+    if data.person is not None or data.reader is not None or not is_data_path(data.name):
         return False
     try:
         options = make_read_options(config)

@@ -91,10 +91,10 @@ def format_key_path(keys: Sequence[Key]) -> str:
 
 @cache
 def get_fields(annotation: Any) -> dict[str, msgspec.structs.FieldInfo]:
-    """Return the public fields of a struct by their names in files, or nothing for other types."""
+    """Return the fields that files may set in a struct, by their names there, or nothing for other types."""
     struct = _find_struct(annotation)
     fields = () if struct is None else msgspec.structs.fields(struct)
-    return {field.encode_name: field for field in fields if not field.encode_name.startswith("_")}
+    return {field.encode_name: field for field in fields if " " not in field.encode_name}  # no key has a space
 
 
 def _check_depth(data: Any, path: Path) -> None:

@@ -58,7 +58,7 @@ def keep_reader(config: Config, saved: SavedRun) -> Config:
     if saved.metadata or not has_data_files(config):
         return config
     log.warning("the checkpoint was trained with the reader of byzflow 0.1: %s is read so again", config.data.name)
-    return replace_keys(config, "data", _reader="legacy")
+    return replace_keys(config, "data", reader="legacy")
 
 
 def load_legacy_split(config: Config, options: dict[str, Any]) -> datasets.Split:

@@ -291,7 +291,7 @@ def _describe_runs(earlier: Mapping[int, _EarlierRun]) -> str:
 
 def _describe_unused_runs(earlier: Mapping[int, _EarlierRun]) -> str:
     note = f"{_describe_runs(earlier)}. They stay in the database"
-    if any(old.run.config.data._reader for old in earlier.values()):
+    if any(old.run.config.data.reader for old in earlier.values()):
         return note
     if any(old.settings for old in earlier.values()):
         return f"{note}: set these values in the file, and `byzflow report` shows them"
@@ -362,7 +362,7 @@ def _pin(run: PlannedRun, config: Config, settings: Mapping[str, Any]) -> _Pinne
 
 def _apply_legacy_reader(earlier: _EarlierRun) -> _EarlierRun:
     split_settings = _list_split_settings(earlier.run.config)
-    config = replace_keys(earlier.run.config, "data", _reader="legacy", split=None, test_files=None)
+    config = replace_keys(earlier.run.config, "data", reader="legacy", split=None, test_files=None)
     settings = identity.resolve_id_settings(config)
     settings["data"]["reader"] = "legacy"
     others = (setting for setting in earlier.settings if setting not in split_settings)

@@ -94,8 +94,8 @@ def test_a_run_of_0_15_with_the_key_resumes_without_it() -> None:
 
 def test_no_file_sets_the_private_field() -> None:
     file = Path("legacy_run.toml")
-    file.write_text(file.read_text().replace("reader", "_reader"))
-    with pytest.raises(SpecError, match="_reader: unknown key"):
+    file.write_text(file.read_text().replace("reader", '"stored reader"'))
+    with pytest.raises(SpecError, match="stored reader: unknown key"):
         config.load(file)
 
 
