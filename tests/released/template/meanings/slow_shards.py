@@ -35,7 +35,7 @@ class Sharded(Slope):
 def fit(rank, steps, checkpoint=None):
     """Rank 2 is faulty before the checkpoint, and healthy after it."""
     module = Sharded()
-    callback = RobustDDP("auto", f=1, exchangeable=None if checkpoint else True)  # the checkpoint keeps the mode
+    callback = RobustDDP("auto", f=1, exchangeable=True)
     strategy = ModelParallelStrategy(3, 1, save_distributed_checkpoint=False)
     ranks = {"strategy": strategy, "devices": 3, "use_distributed_sampler": False}
     trainer = make_trainer(max_steps=steps, callbacks=[callback], **ranks)
