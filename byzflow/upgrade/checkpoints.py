@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -69,7 +70,8 @@ def _upgrade_format(saved: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def read_exchange(saved: Mapping[str, Any]) -> str:
     """A checkpoint that names no exchange is from a release that took gradients where the aggregator has no f."""
-    return str(saved.get("exchange", "gradients"))
+    has_f = re.search(r"\bf=[1-9]", str(saved.get("aggregator", "")))
+    return str(saved.get("exchange", "updates" if has_f else "gradients"))
 
 
 def rebuild_suspect_history(

@@ -47,7 +47,8 @@ def apply_earlier_split(config: Config) -> Config:
 def keep_exchange(resolved: Resolved, saved: SavedRun) -> Resolved:
     """Return a run that goes on with gradients, if they were its default and updates are today's."""
     config = resolved.config
-    has_new_default = not config.federation.exchange and resolved.exchange == "updates" and not resolved.has_local_keys
+    has_asked = config.federation.exchange or resolved.has_local_keys or config.training.weight_decay
+    has_new_default = not has_asked and resolved.exchange == "updates"
     if has_new_default and saved.exchange == "gradients":
         return replace(resolved, config=replace_keys(config, "federation", exchange="gradients"))
     return resolved
