@@ -51,4 +51,4 @@ def patch_training_defaults(patch: pytest.MonkeyPatch, **defaults: Any) -> None:
 
 def patch_auto_rule(patch: pytest.MonkeyPatch, kind: RunKind, rule: str) -> None:
     """Let "auto" be another rule."""
-    patch.setitem(POLICIES, kind, Policy(rule, metrics="pooled"))
+    patch.setitem(POLICIES, kind, Policy(rule))

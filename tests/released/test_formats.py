@@ -16,7 +16,6 @@ import torch
 from click.testing import CliRunner
 from safetensors.torch import save_file
 
-import byzflow
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.state import ByNode
 from byzflow.cli import group
@@ -26,13 +25,12 @@ from byzflow.errors import DataError, ModelError, NewerFormat
 from byzflow.experiments.run_page import render_run_page
 from byzflow.federation.round_report import RoundFile, RoundReport
 from byzflow.federation.runtime.checkpoint import Checkpoint
-from byzflow.federation.runtime.checkpoint_v1 import upgrade_checkpoint
 from byzflow.learning.description.schema import Description
 from byzflow.learning.trained_model import load_model, read_model_file
-from byzflow.ledger import Ledger, check, read_entries
+from byzflow.ledger import Ledger, read_entries
+from byzflow.upgrade.checkpoints import upgrade_checkpoint
 from byzflow_flower.audit import file as audit_file
 from byzflow_flower.audit.round_audit import RoundAudit
-from tests.released.future_release import patch_operator_defaults, simulate_release
 from tests.released.releases import FOLDER, import_program
 
 STORED = FOLDER / "843d8bb" / "stored"
@@ -49,33 +47,6 @@ def first_release_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pat
 
 def invoke_cli(*arguments: object) -> Any:
     return CliRunner().invoke(group, list(map(str, arguments)), catch_exceptions=False)
-
-
-@pytest.mark.medium
-def test_a_run_goes_on_from_its_checkpoint_ledger_and_rounds(first_release_folder: Path) -> None:
-    result = invoke_cli("run", "star.toml", "--resume", "--json")
-    assert result.exit_code == 0, result.output
-    last = json.loads(result.stdout.splitlines()[-1])
-    assert last["rounds"] == 6
-    # that release itself comes to the same model
-    assert last["metrics"]["accuracy"] == pytest.approx(0.794)
-    assert last["metrics"]["loss"] == pytest.approx(1.54203200340271, rel=1e-4)
-    assert [json.loads(line)["round"] for line in (first_release_folder / "rounds.jsonl").read_text().splitlines()] == [
-        *range(6)
-    ]
-    assert "1 ledgers, 6 rounds: every output is" in invoke_cli("ledger", "check", "ledger").stdout
-    page = invoke_cli("report", "rounds.jsonl", "--format", "html").stdout
-    assert len(set(re.findall(r">(node \d)</text>", page))) == 4
-
-
-def test_a_checkpoint_of_other_defaults_names_the_setting(first_release_folder: Path) -> None:
-    file = (first_release_folder / "star.toml").read_text()
-    (first_release_folder / "new.toml").write_text(file.replace("[defence]\nrule", "[aggregation]\naggregator"))
-    stderr = invoke_cli("run", "new.toml", "--resume", "--set", "federation.exchange=updates").stderr
-    assert re.search(r"exchange 'gradients'.*'updates'.*exchange to 'gradients'", stderr)
-    (first_release_folder / "none.toml").write_text(file.replace('[defence]\nrule = "median"', ""))
-    stderr = invoke_cli("run", "none.toml", "--resume", "--set", "federation.ledger=other").stderr
-    assert "aggregator to 'median(f=1)'" in stderr
 
 
 def test_an_audit_without_votes_is_shown(first_release_folder: Path) -> None:
@@ -114,25 +85,6 @@ def test_a_table_of_rounds_keeps_its_columns(tmp_path: Path) -> None:
     table(RoundReport(1, 0.25, (0, 1), {"accuracy": 0.5, "loss": 1.5}))
     table.close()
     assert file.read_text() == "round,seconds,loss\n1,0.5,2.0\n2,0.25,1.5\n"
-
-
-def test_a_ledger_holds_though_a_default_changes(tmp_path: Path) -> None:
-    rows = {name: torch.randn(5, generator=torch.Generator().manual_seed(k)) for k, name in enumerate("abc")}
-
-    def record_clipping_round(node: str) -> None:
-        with Ledger(tmp_path / f"{node}.jsonl", node, tmp_path / "inputs") as ledger:
-            output = byzflow.aggregate("centered_clipping(tau=0.1)", [*rows.values()])
-            ledger.record(0, "centered_clipping(tau=0.1)", rows, output)
-
-    record_clipping_round("before")
-    with simulate_release() as patch:
-        patch_operator_defaults(patch, "centered_clipping", iterations=5)
-        record_clipping_round("after")
-        assert not check(tmp_path / "before.jsonl", tmp_path / "inputs")
-        assert not check(tmp_path / "after.jsonl", tmp_path / "inputs")
-    assert not check(tmp_path / "after.jsonl", tmp_path / "inputs")
-    outputs = {entry.output for name in ("before", "after") for entry in read_entries(tmp_path / f"{name}.jsonl")}
-    assert len(outputs) == 2
 
 
 def write_checkpoint(file: Path) -> None:

@@ -1,4 +1,4 @@
-"""The programs of the latest record compute its figures. Today's programs open the stored files of the older ones."""
+"""The programs of the latest record compute its figures. Today's programs open the stored files of all."""
 
 from __future__ import annotations
 
@@ -7,19 +7,15 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from importlib import import_module
-from importlib.util import module_from_spec, spec_from_file_location
-from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import pytest
 from packaging.version import Version
 
-from byzflow.errors import ByzflowError
 from tests.preloaded import LIGHTNING, preloaded_python
 from tests.released.archives import MEANINGS
 from tests.released.changes import CHANGES, check_figures
+from tests.released.figures import compute_figures, has_stored_files, import_meanings
 from tests.released.record import TEMPLATE
 from tests.released.releases import FOLDER, LATEST_RELEASE, ROOT, import_program
 from tests.tiers import weekly_case
@@ -33,20 +29,6 @@ FIGURES = {(file.parents[1].name, file.stem): json.loads(file.read_text(encoding
 for _name in ("linear_is_the_pooled_fit", "linear_withstands_a_site"):  # they resume no stored run
     del FIGURES["0.3.0", "stored_tables"][_name]
 WITH_MEANINGS = sorted({release for release, _ in FIGURES}, key=Version)
-OPENERS = [
-    TEMPLATE / MEANINGS,
-    Path(__file__).with_name("openers"),
-]  # the second has groups that only an old record has
-RUN_PROGRAMS = """
-import json, logging, sys
-from tests.released.test_meanings import compute_figures, import_meanings
-
-logging.disable(logging.WARNING)
-release, group, *names = sys.argv[1:]
-run_in_forks = import_meanings(release).run_in_forks
-(figures,) = run_in_forks(lambda _: {name: compute_figures(release, group, name) for name in names}, 1)
-print(json.dumps(figures))
-"""
 list_differences = import_program(TEMPLATE / MEANINGS / "tools.py").list_differences
 
 
@@ -96,35 +78,17 @@ def keep_f_of_rules(figures: Any) -> Any:
 
 def check_program(release: str, group: str, name: str, figures: Any) -> None:
     recorded = FIGURES[release, group][name]
-    if (FOLDER / release / MEANINGS / group).is_dir():
+    if has_stored_files(release, group):
         recorded, figures = keep_f_of_rules(recorded), keep_f_of_rules(figures)
     check_figures(f"{release} {group} {name}", recorded, figures, list_differences)
 
 
-def import_meanings(release: str) -> ModuleType:
-    """Import the programs for one record, and return their tools. All have the same name, which their pickles hold."""
-    folders = [FOLDER / release / MEANINGS] if release == LATEST_RELEASE else OPENERS
-    spec = spec_from_file_location(
-        MEANINGS, folders[0] / "__init__.py", submodule_search_locations=[*map(str, folders)]
-    )
-    sys.modules[MEANINGS] = module_from_spec(spec)
-    return import_module(f"{MEANINGS}.tools")
-
-
-def compute_figures(release: str, group: str, name: str) -> Any:
-    record = () if release == LATEST_RELEASE else (FOLDER / release / MEANINGS,)
-    try:
-        return import_module(f"{MEANINGS}.tools").run_program(import_module(f"{MEANINGS}.{group}"), name, *record)
-    except ByzflowError as error:
-        return f"raises {type(error).__name__}: {str(error)[:60]}"
-
-
 @pytest.fixture
-def meanings_package(release: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def meanings_package(release: str, group: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     # Clients of Flower's older API call np.load, which can fail in parallel threads on Python 3.11.
     monkeypatch.setattr("flwr.server.Server.max_workers", property(lambda _: 1, lambda *_: None), raising=False)
-    import_meanings(release)
+    import_meanings(release, group)
     yield
     for name in [name for name in sys.modules if name.partition(".")[0] == MEANINGS]:
         del sys.modules[name]
@@ -141,7 +105,17 @@ def test_a_program_gives_its_figures(release: str, group: str, name: str) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize(("release", "group", "names"), [*list_cases_with_processes()])
 def test_programs_with_processes_give_their_figures(release: str, group: str, names: list[str], subtests) -> None:
-    command = [preloaded_python(LIGHTNING), "-B", "-W", "ignore", "-c", RUN_PROGRAMS, release, group, *names]
+    command = [
+        preloaded_python(LIGHTNING),
+        "-B",
+        "-W",
+        "ignore",
+        "-m",
+        "tests.released.figures",
+        release,
+        group,
+        *names,
+    ]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900)
     assert result.returncode == 0, result.stdout + result.stderr
     for name, figures in json.loads(result.stdout.splitlines()[-1]).items():

@@ -35,7 +35,7 @@ from tests.released.archives import (
     unpack_record,
 )
 from tests.released.changes import check_figures
-from tests.released.record import PICKLES, find_local_paths, write_record
+from tests.released.record import PICKLES, TEMPLATE, find_local_paths, write_record
 from tests.released.releases import FOLDER, LATEST_RELEASE, PACKED, RELEASES, import_program
 from tests.tiers import weekly_except
 
@@ -110,8 +110,12 @@ def isolated_imports(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def test_files_give_the_same_values(release: str, part: str, tmp_path: Path) -> None:
     opener = import_program(FOLDER / release / "open_all.py")
     assert {*opener.PARTS} == {*IN_ONE_PROCESS, *WITH_PROCESSES}
-    opener.byzflow = invoke_cli_in_folder
     folder = shutil.copytree(FOLDER / release / part, tmp_path / part)
+    if (release, part) == ("085cdee", "flower"):  # the step of the upgrade notes
+        file = folder / "run_config.toml"
+        file.write_text(file.read_text().replace("\ncheckpoint =", "\nrobust-checkpoint ="))
+        opener = import_program(TEMPLATE / "open_all.py")
+    opener.byzflow = invoke_cli_in_folder
     sys.path.append(str(folder))  # as the command does with its working folder
     values = opener.PARTS[part](folder)
     expected = json.loads((FOLDER / release / "expected.json").read_text(encoding="utf-8"))[part]

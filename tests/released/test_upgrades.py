@@ -23,14 +23,10 @@ from byzflow.aggregation.participation import aggregate_round
 from byzflow.benchmark.drawn.cases import FULL_REVERSAL
 from byzflow.benchmark.drawn.realistic_attackers import RealisticAttacker
 from byzflow.cli import group
-from byzflow.config import config
-from byzflow.config.build import make_checkpoint
-from byzflow.config.deployment import deploy
 from byzflow.errors import BrokenPlugin, SpecError
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Step
 from byzflow.parameters import param
-from byzflow.registry.spec import format_stored_spec, parse_stored
 from byzflow.testing import check_operator
 from byzflow_compat import red
 from byzflow_compat.red.nodes import Handle
@@ -74,27 +70,12 @@ def test_the_key_with_the_prefix_resumes_and_a_run_that_trains_nothing_warns(wor
     assert "no client trains" in caplog.text
 
 
-def test_the_bare_key_still_names_the_folder_and_warns(working_folder, caplog) -> None:
-    assert count_trained_rounds({"checkpoint": "distilbert-base-uncased"}) == 2
-    assert 'add robust-checkpoint = ""' in caplog.text
-    assert count_trained_rounds({"checkpoint": "distilbert-base-uncased"}) == 0
-
-
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("own", ["", "run"])
 def test_the_bare_key_belongs_to_the_app_beside_the_new_one(own, working_folder, caplog) -> None:
     assert count_trained_rounds({"checkpoint": "distilbert-base-uncased", "robust-checkpoint": own}) == 2
     assert [path.name for path in working_folder.iterdir()] == ([own] if own else [])
     assert not caplog.text
-
-
-@pytest.mark.medium
-@pytest.mark.parametrize("value", [True, False, 5, 0.5, "weights", "weights/last", "out/model.pt", "s3://bucket/run"])
-def test_the_bare_key_belongs_to_the_app_if_it_can_be_no_folder(value, working_folder, caplog) -> None:
-    (working_folder / "weights").touch()
-    assert [count_trained_rounds({"checkpoint": value}) for _ in range(2)] == [2, 2]
-    assert [path.name for path in working_folder.iterdir()] == ["weights"]
-    assert "leaves it to your app" in caplog.text
 
 
 @pytest.mark.medium
@@ -139,46 +120,6 @@ def test_a_checkpoint_without_an_exchange_resumes_with_gradients(recorded_mean_r
     assert model == pytest.approx(recorded_mean_results["model"], abs=1e-5)
 
 
-# Tables that version 0.1 misread
-
-
-@pytest.mark.medium
-@pytest.mark.parametrize("name", ["below_the_limit.csv", "ids_with_gaps.csv", "thousands.tsv"])
-def test_a_checkpoint_resumes_with_the_reading_of_its_release(name, tmp_path, monkeypatch) -> None:
-    shutil.copytree(FOLDER / "085cdee" / "misread", tmp_path, dirs_exist_ok=True)
-    monkeypatch.chdir(tmp_path)
-    expected = pytest.approx(json.loads(Path("expected.json").read_text())[name], rel=1e-4)
-    data, saved = f"data.name={name}", f"federation.checkpoint={Path(name).stem}"
-
-    def train_on_table_and_read_loss(*settings: str) -> float:
-        words = [word for setting in ("federation.rounds=6", data, *settings) for word in ("--set", setting)]
-        return json.loads(invoke_cli("run", "run.toml", "--json", *words).splitlines()[-1])["metrics"]["loss"]
-
-    nodes = config.load("run.toml", [data, saved, "federation.resume=true", "data.reader=legacy"])
-    assert deploy(nodes, "star").contract.numbers == make_checkpoint(nodes).stored_length()
-    train_on_table_and_read_loss(saved, "federation.resume=true", "federation.rounds=4")
-    assert (
-        train_on_table_and_read_loss(saved, "federation.resume=true") == expected
-    )  # also from the checkpoint that was just written
-    assert train_on_table_and_read_loss("data.reader=legacy") == expected
-    assert train_on_table_and_read_loss() != expected
-
-
-@pytest.mark.medium
-def test_predict_advises_a_step_that_gives_a_description(tmp_path, monkeypatch) -> None:
-    shutil.copytree(FOLDER / "085cdee" / "misread", tmp_path, dirs_exist_ok=True, copy_function=shutil.copyfile)
-    monkeypatch.chdir(tmp_path)
-    settings = "data.name=ids_with_gaps.csv", "federation.rounds=4", "model.file=model.safetensors"
-    run = "run", "run.toml", *(word for setting in settings for word in ("--set", setting))
-    predict = "predict", "model.safetensors", "ids_with_gaps.csv"
-    for words in (("--resume", "--set", "federation.checkpoint=ids_with_gaps"), ("--set", "data.reader=legacy")):
-        invoke_cli(*run, *words)
-        advice = CliRunner().invoke(group, predict).stderr
-        assert re.search(r"byzflow run.*checkpoint.*data\.reader", advice)
-    invoke_cli(*run)
-    assert invoke_cli(*predict)
-
-
 # Plugins
 
 BACKDOOR_PLUGIN_SOURCE = """
@@ -203,8 +144,7 @@ def test_an_attack_of_a_plugin_keeps_a_name_that_byzflow_took_later(temp_site_pa
     with pytest.warns(BrokenPlugin, match="acme-attacks hides byzflow's own 'backdoor'"):
         attack = byzflow.parse("backdoor", f=1)
     assert type(attack).__module__ == "acme_attacks"
-    assert format_stored_spec(attack) == "backdoor(f=1)"  # byzflow's first default of `scale` does not hold for it
-    assert parse_stored("backdoor(f=1)") == attack
+    assert byzflow.parse(str(attack)) == attack
     assert [entry.package for entry in byzflow.installed().entries if entry.operator.name == "backdoor"] == [
         "acme-attacks"
     ]

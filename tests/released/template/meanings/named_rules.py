@@ -1,4 +1,4 @@
-"""The aggregators behind "auto" by their own names, under which they must not change."""
+"""The aggregators behind "auto" by their own names."""
 
 from functools import wraps
 
@@ -14,7 +14,7 @@ from .flower_tools import UPDATES, make_arrays, make_grid, reply, train
 from .stored_server import ROUND
 from .tools import program
 
-VALIDATING = ("loss_selection(progress=true)", "validated_mean", "validated_mean(readmission=0.5, memory=true)")
+VALIDATING = ("loss_selection(progress=true)", "vetted_mean")
 
 
 @program
@@ -38,7 +38,7 @@ def decorator_turns_evaluate_fn_into_a_server_loss():
         return float(np.square(arrays["w"].numpy() - 9).sum())
 
     loss = wraps(evaluate)(lambda arrays: evaluate(0, arrays))
-    return {"w": train(Robust(FedAvg(), "validated_mean", f=1, server_loss=loss), rounds=2)}
+    return {"w": train(Robust(FedAvg(), "vetted_mean", f=1, server_loss=loss), rounds=2)}
 
 
 @program

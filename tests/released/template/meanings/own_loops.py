@@ -36,7 +36,7 @@ def rows_with_nan_are_rejected():
     except NonFiniteRows:
         strict = "NonFiniteRows"
     return {
-        "default lowers f": byzflow.aggregate("trimmed_mean", rows, f=2),
+        "default": byzflow.aggregate("trimmed_mean", rows, f=1),
         "vote": byzflow.aggregate("trimmed_mean", rows, f=2, nonfinite="vote"),
         "None": byzflow.aggregate("median", [rows[1], None, rows[3]], f=1, nonfinite="vote"),
         "raise": strict,

@@ -13,7 +13,7 @@ from .tools import program
 @program
 def named_rules_ignore_sampling():
     weights = {}
-    for rule, f in ("vetted_mean", None), ("vetted_mean", 1), ("validated_mean", 1):
+    for rule, f in ("vetted_mean", None), ("vetted_mean", 1):
         random = np.random.RandomState(0)
         server = byzflow.RobustServer(rule, f=f, server_loss=lambda step: np.square(step - 1).mean())
         for _ in range(12):

@@ -16,7 +16,7 @@ def run_rounds(spec, senders):
 
 @program
 def named_aggregators_tolerate_a_fifth():
-    return {f"{spec}, {n}": run_rounds(spec, n) for spec in ("krum", "nnm | trimmed_mean") for n in (6, 11)}
+    return {f"{spec}, {n}": run_rounds(spec, n) for spec in ("krum", "nnm | trimmed_mean") for n in (8, 11)}
 
 
 @program

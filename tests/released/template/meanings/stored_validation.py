@@ -13,7 +13,7 @@ from .flower_tools import make_app, make_grid, train
 from .stored_server import ROUND
 from .tools import program
 
-RULE = "validated_mean(readmission=0.5, memory=true, harm_tolerance=0.3)"
+RULE = "vetted_mean"
 TARGETS = torch.tensor([(2.0, 2.1), (2.2, 1.8), (1.7, 2.0), (2.1, 2.3), (2.6, 2.5)])
 
 
