@@ -8,9 +8,10 @@ import tracemalloc
 
 import numpy as np
 import pytest
-from flwr.app import Array
+from flwr.app import Array, ArrayRecord
 
-from byzflow_flower.arrays.npy import BadArray, read_array
+from byzflow_flower.arrays.npy import BadArray, encode_array, read_array
+from byzflow_flower.arrays.records import copy_arrays
 
 
 def to_flower_array(data: bytes, stype: str = "numpy.ndarray") -> Array:
@@ -127,3 +128,13 @@ def test_random_damage_is_refused_or_harmless() -> None:
         else:
             assert (result.shape, result.dtype) == ((2, 3), np.float32)
     assert 1000 < refused < 3000
+
+
+def test_an_array_without_its_constructor_is_one_of_flower() -> None:
+    values = np.arange(6, dtype=np.float32).reshape(2, 3)
+    record = ArrayRecord({"w": Array(values)})
+    for array in (encode_array(values), copy_arrays(record)["w"]):
+        assert array is not record["w"]
+        assert (array, array.object_id) == (record["w"], record["w"].object_id)
+        array.data = Array(values + 1).data
+        assert array.object_id != record["w"].object_id

@@ -18,6 +18,8 @@ import numpy as np
 from flwr.app import Array
 from numpy.typing import NDArray
 
+from byzflow_flower.arrays.records import make_array
+
 MAGIC = b"\x93NUMPY"
 MAX_HEADER_BYTES = 10_000  # numpy's own limit
 
@@ -102,7 +104,7 @@ def encode_array(values: NDArray[Any]) -> Array:
     """Return the array as Flower sends it. The numbers are copied once; np.save and a buffer copy them twice."""
     values = np.asarray(values, order="C")
     name, header = _encode_header(values.dtype, values.shape)
-    return Array(name, values.shape, "numpy.ndarray", b"".join((header, values.data)))
+    return make_array(name, values.shape, "numpy.ndarray", b"".join((header, values.data)))
 
 
 def allocate_array(like: NDArray[Any]) -> tuple[Array, int]:
@@ -111,7 +113,7 @@ def allocate_array(like: NDArray[Any]) -> tuple[Array, int]:
     data = _allocate_bytes(None, len(header) + like.nbytes)
     address = np.frombuffer(data, np.uint8).ctypes.data
     ctypes.memmove(address, header, len(header))
-    return Array(name, like.shape, "numpy.ndarray", data), address + len(header)
+    return make_array(name, like.shape, "numpy.ndarray", data), address + len(header)
 
 
 @lru_cache(maxsize=1024)

@@ -15,9 +15,16 @@ def select_records(content: RecordDict, kind: type[Record]) -> dict[str, Record]
     return {name: record for name, record in content.items() if isinstance(record, kind)}
 
 
+def make_array(dtype: str, shape: tuple[int, ...], stype: str, data: bytes) -> Array:
+    """Return an array with these fields, as unpickling would. Its constructor is slow to find out what it was given."""
+    array = Array.__new__(Array)
+    vars(array).update(dtype=dtype, shape=shape, stype=stype, data=data)
+    return array
+
+
 def copy_arrays(model: Mapping[str, Array]) -> ArrayRecord:
     """Return a model that shares its bytes with this one, but no `Array`. Reading one is no read of the other."""
     record = ArrayRecord()
     for name, array in model.items():
-        record[name] = Array(array.dtype, tuple(array.shape), array.stype, array.data)
+        record[name] = make_array(array.dtype, tuple(array.shape), array.stype, array.data)
     return record
