@@ -382,7 +382,7 @@ def test_slopes_are_exponents() -> None:
 
 @pytest.mark.slow
 def test_the_recommended_round_counts_the_losses_of_the_readme() -> None:
-    from benchmarks.speed.recommended_round import measure_round
+    from benchmarks.speed.recommended_round import Case, make_layers, measure_round
 
-    further_calls = measure_round(100, 100)["loss calls"] - 10  # it has ten clients
+    further_calls = measure_round(Case("tiny", make_layers((10, 10)), clients=10))["loss calls"] - 10
     assert f"about n + {further_calls:.0f} evaluations" in (ROOT / "README.md").read_text()
