@@ -45,6 +45,8 @@ from byzflow.engine.operator_base import get_extra_names as get_extra_names
 from byzflow.engine.operator_base import get_keyword_names as get_keyword_names
 from byzflow.engine.operator_base import reads_sketch as reads_sketch
 from byzflow.engine.result import Aggregation
+from byzflow.engine.traits import StateReport as StateReport
+from byzflow.engine.traits import Traits as Traits
 from byzflow.errors import ExtraError, NotEnoughSenders, SpecError
 from byzflow.gram import Floats, Gram
 from byzflow.layout import Flat

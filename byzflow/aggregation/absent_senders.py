@@ -31,8 +31,8 @@ def shorten_evidence(evidence: ByNode, round_size: int) -> None:
 
 
 def shorten_state(operator: Operator, state: State, evidence: Mapping[Any, Any], round_size: int) -> None:
-    """Keep only the aggregator's `_lasting_state` of each old sender that is not suspect."""
-    for name, length in operator.parts[-1]._lasting_state.items():
+    """Keep only the aggregator's `lasting_state` of each old sender that is not suspect."""
+    for name, length in operator.parts[-1].declare_traits().lasting_state.items():
         table = state.get(name, {})
         nodes = []
         for node in _iterate_old(table, round_size):
@@ -52,7 +52,7 @@ def shorten_state(operator: Operator, state: State, evidence: Mapping[Any, Any],
 def drop_departed(operator: Operator, state: State, members: Collection[Any]) -> None:
     """Drop the state of nodes that have left, except excluded ones, and as many recent ones as there are members."""
     last = operator.parts[-1]
-    shortened = get_sender_state(last) if last._lasting_state else {}
+    shortened = get_sender_state(last) if last.declare_traits().lasting_state else {}
     for name in sorted(operator.accepts.intersection(state).difference(shortened)):
         table = state[name]
         if not isinstance(table, ByNode) or len(table) <= len(members):

@@ -11,7 +11,7 @@ import numpy as np
 from byzflow.aggregation.state import State
 from byzflow.engine.declared_state import Exclusion, LossReport, get_declared_state, get_measurement, get_sender_state
 from byzflow.errors import ContractError, sanitize_line
-from byzflow.operators import Operator
+from byzflow.operators import Operator, StateReport
 
 # A sender needs six rounds to lose this share of its recent weight.
 MIN_LASTING_DAMPING = 0.7
@@ -43,14 +43,18 @@ def list_exclusions(
     return exclusions
 
 
+def report_state(operator: Operator, state: Mapping[str, Any]) -> StateReport:
+    return operator.parts[-1].report_state(state)
+
+
 def list_damped(operator: Operator, state: State, nodes: Iterable[Any]) -> list[Any]:
     """Return the nodes that keep losing weight by the aggregator's drift test."""
-    return _select_above(state.get(operator.parts[-1]._damping_state, {}), nodes, MIN_LASTING_DAMPING)
+    return _select_above(report_state(operator, state).damping, nodes, MIN_LASTING_DAMPING)
 
 
 def list_harmful(operator: Operator, state: State, nodes: Iterable[Any]) -> list[Any]:
     """Return the nodes that have recently raised the validation loss, also if they are not excluded."""
-    return _select_above(state.get(operator.parts[-1]._harm_state, {}), nodes, 0.0)
+    return _select_above(report_state(operator, state).harm, nodes, 0.0)
 
 
 def _select_above(table: Mapping[Any, Any], nodes: Iterable[Any], limit: float) -> list[Any]:
@@ -59,7 +63,9 @@ def _select_above(table: Mapping[Any, Any], nodes: Iterable[Any], limit: float) 
 
 def may_change_in_absence(operator: Operator) -> bool:
     """Return whether the shared state may begin or end the exclusion of an absent sender."""
-    stages = [stage for stage in operator.parts if _explains_exclusions(stage) and not stage._lasting_state]
+    stages = [
+        stage for stage in filter(_explains_exclusions, operator.parts) if not stage.declare_traits().lasting_state
+    ]
     return any(not part.is_by_sender for stage in stages for part in get_declared_state(type(stage)).values())
 
 

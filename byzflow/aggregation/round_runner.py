@@ -16,6 +16,7 @@ from byzflow.aggregation.exclusion import (
     list_harmful,
     may_change_in_absence,
     report_server_loss,
+    report_state,
 )
 from byzflow.aggregation.monitor import Monitor, Observation, Standings, count_identical
 from byzflow.aggregation.participation import Neutral, aggregate_round, count_largest_minority
@@ -121,7 +122,7 @@ class RoundRunner:
 
     def adopt_raised_f(self, step: Aggregation) -> None:
         """Let the rest of the round use the f that the aggregator has chosen, and log the first such round."""
-        self.raised_f = int(step.state.get(self.operator.parts[-1]._raised_f_state, 0))
+        self.raised_f = int(report_state(self.operator, step.state).raised_f)
         if self.raised_f:
             line = f"more than f={self.f} updates are far from the others, so each such round tolerates any minority"
             self.log_once("raised f", WARNING, f"{line}, here f={self.raised_f}")
@@ -139,7 +140,7 @@ class RoundRunner:
 
     def record_sampling(self, asked: int, members: int) -> None:
         """Prepare a round that asks so many of the members."""
-        is_judged = asked < members and self.operator.parts[-1]._effect_state
+        is_judged = asked < members and self.operator.parts[-1].declare_traits().judges_samples
         self._max_faulty = count_largest_minority(members) if is_judged else 0
 
     @property
@@ -149,18 +150,18 @@ class RoundRunner:
     @property
     def is_outvoted(self) -> bool:
         """Whether the aggregator has dropped most of the latest sample."""
-        return self.may_be_outvoted and bool(self.state.get("is_outvoted"))
+        return self.may_be_outvoted and report_state(self.operator, self.state).is_outvoted
 
     @property
     def effects(self) -> Mapping[Any, Any]:
         """The aggregator's ranking of the senders so far."""
-        effects: Mapping[Any, Any] = self.state.get(self.operator.parts[-1]._effect_state, {})
-        return effects
+        return report_state(self.operator, self.state).effects
 
     def _list_absent_effects(self, senders: Collection[Any]) -> list[float]:
         """Return those of the current members. A removed attacker must not fill the place of another."""
-        members = self.effects if self.members is None else self.members
-        entries = (self.effects.get(node) for node in members if node not in senders)
+        effects = self.effects
+        members = effects if self.members is None else self.members
+        entries = (effects.get(node) for node in members if node not in senders)
         return [entry.item() for entry in entries if entry is not None]
 
     def collect_extras(self, senders: Sequence[Any], server_loss: Loss | None = None) -> dict[str, Any]:
@@ -186,8 +187,8 @@ class RoundRunner:
         self._step = self.round_index, _inspect_step(result, updates)
         if dropped := {str(senders[row]): f"{stage} {FILTERED}" for stage, rows in result.dropped for row in rows}:
             self._step[1]["dropped"] = dropped
-        result_loss = self.state.get("result_validation_loss", math.nan)
-        if math.isfinite(result_loss):
+        result_loss = report_state(self.operator, self.state).result_loss
+        if result_loss is not None and math.isfinite(result_loss):
             self._step[1]["next_loss"] = float(result_loss)
         if self.is_outvoted:  # compared with such a majority, the honest senders would stand out
             self._step[1]["is_outvoted"] = True
@@ -295,7 +296,7 @@ class RoundRunner:
             basis["f"] = int(self.round_f)
         if self.raised_f:
             basis["is_raised"] = True
-        if self.host.name and self.operator.parts[-1]._raised_f_state:
+        if self.host.name and self.operator.parts[-1].declare_traits().raises_f:
             basis["host"] = self.host.name
         first, latest, *_ = report_server_loss(self.operator, self.state)
         if first is not None and latest is not None and math.isfinite(first + latest):

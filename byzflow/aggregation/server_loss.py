@@ -143,7 +143,7 @@ class LossCheck:
 
     def wrap_loss(self, loss: Loss, operator: Operator) -> Loss:
         """Return the function for one round. If a test is due, its first call with a nonzero update includes that."""
-        if not operator.parts[-1]._allows_loss_test:  # the others' documented calls leave no room for it
+        if not operator.parts[-1].declare_traits().allows_loss_test:
             return loss
         if self._balance >= DECISIVE_BALANCE:
             return loss

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
+from byzflow.aggregation.exclusion import report_state
 from byzflow.aggregation.loss_calls import LossCalls
 from byzflow.aggregation.model_arrays import is_floating
 from byzflow.aggregation.monitor import Observation
@@ -78,7 +79,7 @@ def _collect_extras(
     runner: RoundRunner, updates: RoundUpdates, statistics: RunningStatistics, loss_calls: LossCalls
 ) -> dict[str, Any]:
     """Return the aggregator's state and its loss. That loss first chooses the statistics of all candidate models."""
-    may_raise_f = updates.start and skip_filters(runner.operator)._raised_f_state
+    may_raise_f = updates.start and skip_filters(runner.operator).declare_traits().raises_f
     if runner.server_loss is None or not updates.senders:
         extras = runner.collect_extras(updates.senders)
         if may_raise_f and updates.senders:
@@ -108,8 +109,8 @@ def _estimate_model_norm(updates: RoundUpdates) -> float:
 
 def _keep_arrays_nonnegative(runner: RoundRunner, step: Aggregation, origin: Arrays) -> None:
     """Undo the stretch in each nonnegative array that only it would make negative, such as Adam's second moments."""
-    stretch = step.state.get(runner.operator.parts[-1]._stretch_state)
-    if not stretch or not origin:
+    stretch = report_state(runner.operator, step.state).stretch
+    if stretch <= 1 or not origin:
         return
     for name, change in step.value.items():
         start = origin[name]

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Self, TypeVar
 from byzflow.bounds import Bounds
 from byzflow.engine.declared_state import STATE, Exclusion, LossReport, get_declared_state
 from byzflow.engine.result import Aggregation, StateOfAuto
+from byzflow.engine.traits import NO_REPORT, NO_TRAITS, StateReport, Traits
 from byzflow.errors import NotEnoughSenders
 from byzflow.gram import Gram
 from byzflow.parameters import format_spec_value, list_parameters
@@ -101,13 +102,6 @@ class Operator:
     starts_from_own: ClassVar[bool] = False
     """Whether the result starts from the participant's own row, which is row `reference_index`."""
     _is_parsed_auto: ClassVar[bool] = False
-    _damping_state: ClassVar[str] = ""
-    """The sender state with the share of its recent weight that a drift test has removed, for the verdict."""
-    _harm_state: ClassVar[str] = ""
-    """The sender state that is positive while its updates raise the validation loss, also for the verdict."""
-    _lasting_state: ClassVar[Mapping[str, int]] = {}
-    """How many leading numbers of a vector in `sender_state` a server must keep for a sender that is absent for long.
-    It also declares that only a sender's own rounds begin or end its exclusion."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -210,35 +204,13 @@ class Operator:
         """
         return None
 
-    @property
-    def _reads_sketch(self) -> bool:
-        """Whether its `weights` gets a sketch of the rows in `gram.notes`, see `byzflow.engine.sketch`."""
-        return False
+    def declare_traits(self) -> Traits:
+        """Return what the aggregator needs or allows beyond a plain call."""
+        return NO_TRAITS
 
-    @property
-    def _effect_state(self) -> str:
-        """The sender state by which it ranks all clients in a sampled round. It then also has `is_outvoted`."""
-        return ""
-
-    @property
-    def _follows_filters(self) -> bool:
-        """Whether it gets a round's sizes and votes also behind stages that only scale or drop updates."""
-        return bool(self._effect_state)
-
-    @property
-    def _raised_f_state(self) -> str:
-        """The shared state with the larger f that it has chosen for the latest round."""
-        return ""
-
-    @property
-    def _stretch_state(self) -> str:
-        """The shared state with the factor by which it has lengthened the latest result."""
-        return ""
-
-    @property
-    def _allows_loss_test(self) -> bool:
-        """Whether its documented number of calls of `server_loss` leaves room for a server's test of that function."""
-        return False
+    def report_state(self, state: Mapping[str, Any]) -> StateReport:
+        """Return what the latest round has decided. `state` has the declared state by name, without values of None."""
+        return NO_REPORT
 
     def _report_server_loss(self, state: Any) -> LossReport:
         """Return what the log and the verdict say of the validation loss, from the shared state after a round."""
@@ -307,7 +279,7 @@ class Operator:
 
 
 def reads_sketch(stage: Operator) -> bool:
-    return stage._reads_sketch
+    return stage.declare_traits().reads_sketch
 
 
 def mark_as_auto(operator: Operator) -> Operator:

@@ -198,7 +198,8 @@ def is_screened_stackable(operator: Operator) -> bool:
     if not isinstance(operator, ScreenedMixing) or not vars(type(operator)).get("stackable"):
         return False
     parts = get_declared_state(type(operator)).items()
-    return all(part.is_vector or name in operator._stacked_state for name, part in parts)
+    stacked = operator.declare_traits().stacked_state
+    return all(part.is_vector or name in stacked for name, part in parts)
 
 
 @create_on_cpu

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Self
 
 import numpy as np
 
 from byzflow.bounds import Bounds
-from byzflow.operators import faults, param
+from byzflow.operators import StateReport, Traits, faults, param
 from byzflow.passes import ClippedSum, ScreenedMixing
 from byzflow_aggregators.auto.steps.directions import COLUMNS
 from byzflow_aggregators.auto.steps.notation import resize_table
@@ -49,8 +50,6 @@ class PeerRule(PeerDriftState, ScreenedMixing):
     per_row: ClassVar[tuple[str, ...]] = ("bridges",)
     permutation_equivariant: ClassVar[bool] = False
     starts_from_own: ClassVar[bool] = True
-    _stacked_state: ClassVar[tuple[str, ...]] = ("drift_origin", "frozen_arrays")
-    _damping_state: ClassVar[str] = "recent_damping"
     f: int = faults("number of neighbours that may be Byzantine")
     reference_index: int = param("index of the node's own model", 0, ge=0, kw_only=True)
 
@@ -69,3 +68,9 @@ class PeerRule(PeerDriftState, ScreenedMixing):
     def without(self, rejected: tuple[int, ...], n: int) -> Self:
         """Return the aggregator with the index of the own row among the rows left."""
         return self.starting_from(self._weighting.without(rejected, n).reference_index)
+
+    def declare_traits(self) -> Traits:
+        return Traits(stacked_state=("drift_origin", "frozen_arrays"))
+
+    def report_state(self, state: Mapping[str, Any]) -> StateReport:
+        return StateReport(damping=state.get("recent_damping", {}))

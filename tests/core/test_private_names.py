@@ -35,18 +35,12 @@ STDLIB_PRIVATE_NAMES = {
 OWN_PRIVATE_NAMES = {
     "byzflow.actors.conformance": {"_inside"},  # a method of its own test object
     "byzflow.actors.waiting": {"_default_executor", "_max_workers"},  # of asyncio; without them, no step passes
-    "byzflow.aggregation.absent_senders": {"_lasting_state"},  # these three read declarations of Operator
-    "byzflow.aggregation.exclusion": {"_damping_state", "_harm_state", "_lasting_state", "_report_server_loss"},
-    "byzflow.aggregation.server_loss": {"_allows_loss_test"},
-    "byzflow.aggregation.round_runner": {"_effect_state", "_raised_f_state"},
-    "byzflow.aggregation.server_round": {"_raised_f_state", "_stretch_state"},
+    "byzflow.aggregation.exclusion": {"_report_server_loss"},  # of Operator; the manual documents it
     "byzflow.aggregation.pickles": {"_loss_check", "_monitor", "_own_state", "_standings"},  # parts that it packs
     "byzflow_flower.robust.pickles": {
         "_changes", "_kept_reports", "_model", "_noise", "_participants", "_repeats", "_strategy",
     },
     "byzflow.aggregation.loss_calls": {"_loss_check"},  # of RoundRunner
-    "byzflow.engine.screening": {"_follows_filters"},
-    "byzflow.registry.auto": {"_follows_filters"},
     "byzflow.engine.kernels": {"_kernels_"},
     "byzflow.peers.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink
     "byzflow.peers.network.tcp": {"_close_after_delivery"},
@@ -54,16 +48,15 @@ OWN_PRIVATE_NAMES = {
     "byzflow.cli.node": {"_format_line"},  # of a RoundReport
     "byzflow.graph.scheduler": {"_get_pool_advice", "_may_use_pool"},  # of byzflow's steps
     "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
-    "byzflow_flower.robust.step": {"_buffer_rule", "_uses_reported_examples"},  # of Robust and VettedMean
+    "byzflow_flower.robust.step": {"_buffer_rule"},  # of Robust
     "byzflow_flower.robust.stragglers": {"_deliver_to_workers", "_get_attack_state"},  # of LocalGrid and AttackedGrid
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
-    "byzflow.benchmark.drawn.receivers": {"_examples", "_raised_f_state"},
+    "byzflow.benchmark.drawn.receivers": {"_examples"},
     "byzflow.config.build": {"_examples"},
     "byzflow.federation.processes.process_roles": {"_examples"},
     "byzflow.federation.setup": {"_examples"},
     "byzflow.learning.readers.dispatch": {"_delta_log"},  # a folder of Delta Lake
     "byzflow.aggregation.attack_extras": {"_is_mirrored_on_updates", "_round_is_counter"},  # of Attack
-    "byzflow.engine.stack": {"_stacked_state"},  # of ScreenedMixing
     "byzflow.topology.named": {"_edges"},
     "byzflow_gossip.steps.peers": {"_weigh_models"},  # of ClampedGossip
     "byzflow_gossip.steps.directions": {"_get_passes"},  # these three of Neighbourhood

@@ -106,7 +106,7 @@ class Receiver:
             clients = self.clients
             samples = clients.validators_samples if self.has_validation == AT_SITES else clients.data.validation
             aggregator.server_loss = partial(self._compute_update_loss, samples)
-        if aggregator.operator._raised_f_state:  # `Robust` passes these facts, and a `Federation` does not
+        if aggregator.operator.declare_traits().raises_f:  # `Robust` passes these facts, and a `Federation` does not
             aggregator.state["reported_examples"] = ByNode(enumerate(self.clients.sizes))
             aggregator.state["model_norm"] = float(self.start.norm())
         aggregator.round_index = self.round

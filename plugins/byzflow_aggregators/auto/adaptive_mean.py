@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
@@ -9,15 +10,16 @@ from torch import Tensor
 
 from byzflow.bounds import Bounds
 from byzflow.gram import Floats
-from byzflow.operators import Exclusion, param, sender_state
+from byzflow.operators import Exclusion, StateReport, Traits, param, sender_state
 from byzflow.passes import ArrayPasses, ClippedSum
 from byzflow_aggregators.auto.server_rule import ServerRule, ServerState, average_own_arrays
 from byzflow_aggregators.auto.steps.clip import clip_arrays
-from byzflow_aggregators.auto.steps.directions import READMISSION, compare_directions, explain_entry
+from byzflow_aggregators.auto.steps.directions import LASTING_STATE, READMISSION, compare_directions, explain_entry
 from byzflow_aggregators.auto.steps.drift import add_to_drift, damp_drift, sample_drift
 from byzflow_aggregators.auto.steps.gross_faults import RaisedState, raise_f_under_gross_faults
 from byzflow_aggregators.auto.steps.notation import MAX_NORM_RATIO
 from byzflow_aggregators.auto.steps.outliers import damp_outliers
+from byzflow_aggregators.auto.steps.own_arrays import PARTIAL_STATE
 from byzflow_aggregators.auto.steps.stretch_without_loss import (
     MAX_UNVALIDATED_STRETCH,
     StretchLimitState,
@@ -49,10 +51,6 @@ class AdaptiveMean(AdaptiveState, ServerRule):
 
     name: ClassVar[str] = "adaptive_mean"
     per_row: ClassVar[tuple[str, ...]] = (*ServerRule.per_row, "reported_examples", "statistics_norms")
-    _raised_f_state: ClassVar[str] = "raised_f"
-    _stretch_state: ClassVar[str] = "latest_stretch"
-    _follows_filters: ClassVar[bool] = True
-    _uses_reported_examples: ClassVar[bool] = True
     own_arrays: bool = param("whether to learn the heads or prototypes of single sites", False, kw_only=True)
     stretch: bool = param("whether to lengthen a step that unequal or absent sites have shortened", True, kw_only=True)
 
@@ -108,3 +106,19 @@ class AdaptiveMean(AdaptiveState, ServerRule):
         if state.is_gross:
             return Exclusion("its model is far from those of most clients")
         return explain_entry(state.sender_evidence)
+
+    def declare_traits(self) -> Traits:
+        return Traits(
+            raises_f=True,
+            reads_examples=True,
+            follows_filters=True,
+            lasting_state=LASTING_STATE,
+            partial_state=PARTIAL_STATE if self.own_arrays else (),
+        )
+
+    def report_state(self, state: Mapping[str, Any]) -> StateReport:
+        return StateReport(
+            raised_f=state.get("raised_f", 0),
+            stretch=state.get("latest_stretch", 1.0),
+            damping=state.get("recent_damping", {}),
+        )

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from torch import Tensor
 
-from byzflow.operators import Exclusion, param
+from byzflow.operators import Exclusion, StateReport, Traits, param
 from byzflow.passes import ArrayPasses, ClippedSum
 from byzflow_aggregators.auto.server_rule import ServerRule, ServerState, average_own_arrays
 from byzflow_aggregators.auto.steps.clip import clip_arrays
-from byzflow_aggregators.auto.steps.directions import compare_directions, explain_entry
+from byzflow_aggregators.auto.steps.directions import LASTING_STATE, compare_directions, explain_entry
 from byzflow_aggregators.auto.steps.drift import add_to_drift, damp_drift, sample_drift
 from byzflow_aggregators.auto.steps.outliers import damp_outliers
+from byzflow_aggregators.auto.steps.own_arrays import PARTIAL_STATE
 from byzflow_aggregators.auto.steps.updates import Updates
 
 
@@ -92,3 +94,9 @@ class ScreenedMean(ServerRule):
 
     def explain_exclusion(self, state: Any) -> Exclusion | None:
         return explain_entry(state.sender_evidence)
+
+    def declare_traits(self) -> Traits:
+        return Traits(lasting_state=LASTING_STATE, partial_state=PARTIAL_STATE if self.own_arrays else ())
+
+    def report_state(self, state: Mapping[str, Any]) -> StateReport:
+        return StateReport(damping=state.get("recent_damping", {}))

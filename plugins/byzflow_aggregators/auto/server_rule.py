@@ -30,8 +30,6 @@ class ServerState(OwnerState, DriftState):
 @dataclass(frozen=True)
 class ServerRule(ServerState, ScreenedMixing):
     per_row: ClassVar[tuple[str, ...]] = ("declared_sizes", "trusted")
-    _damping_state: ClassVar[str] = "recent_damping"
-    _lasting_state: ClassVar[dict[str, int]] = {"sender_evidence": COLUMNS}
     f: int = faults()
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -12,12 +12,12 @@ from torch import Tensor
 
 from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError
-from byzflow.operators import Exclusion, LossReport, param
+from byzflow.operators import Exclusion, LossReport, StateReport, Traits, param
 from byzflow.passes import ArrayPasses, ClippedSum
 from byzflow_aggregators.auto.server_rule import ServerRule, ServerState
 from byzflow_aggregators.auto.steps.choose import choose_mean
 from byzflow_aggregators.auto.steps.clip import clip_arrays
-from byzflow_aggregators.auto.steps.directions import READMISSION, compare_directions
+from byzflow_aggregators.auto.steps.directions import LASTING_STATE, READMISSION, compare_directions
 from byzflow_aggregators.auto.steps.drift import add_to_drift, damp_drift, sample_drift
 from byzflow_aggregators.auto.steps.effects import MAX_MEASURED, measure_effects
 from byzflow_aggregators.auto.steps.evidence import MISMATCH, EvidenceState, explain_decision, record_evidence
@@ -81,9 +81,6 @@ class VettedMean(VettedState, ServerRule):
     name: ClassVar[str] = "vetted_mean"
     needs_server_loss: ClassVar[bool] = True
     per_row: ClassVar[tuple[str, ...]] = (*ServerRule.per_row, "reported_examples")
-    _harm_state: ClassVar[str] = "harm_score"
-    _stretch_state: ClassVar[str] = "latest_stretch"
-    _allows_loss_test: ClassVar[bool] = True
     damp_drift: bool = param("whether to damp updates that keep following the earlier results", False, kw_only=True)
     own_arrays: bool = param("whether to learn the heads or prototypes of single sites", False, kw_only=True)
     min_progress: float = param(
@@ -181,7 +178,7 @@ class VettedMean(VettedState, ServerRule):
     def _check_extras(self, max_faulty: int, reported_examples: Tensor | None) -> None:
         if max_faulty and not self.judge_samples:
             raise ExtraError(f"{self} ignores max_faulty: remove it, or set judge_samples=true")
-        if reported_examples is not None and not self._uses_reported_examples:
+        if reported_examples is not None and not self.declare_traits().reads_examples:
             raise ExtraError(f"{self} ignores reported_examples: remove them, or set stretch=true")
 
     def explain_exclusion(self, state: Any) -> Exclusion | None:
@@ -191,14 +188,23 @@ class VettedMean(VettedState, ServerRule):
         warning = MISMATCH if state.is_mismatched else ""
         return LossReport(state.initial_validation_loss, state.latest_validation_loss, warning, excuses_changes=True)
 
-    @property
-    def _effect_state(self) -> str:
-        return "own_effect" if self.judge_samples else ""
+    def declare_traits(self) -> Traits:
+        return Traits(
+            raises_f=self.raise_f,
+            judges_samples=self.judge_samples,
+            reads_examples=self.stretch or self.raise_f,
+            follows_filters=self.judge_samples,
+            allows_loss_test=True,
+            lasting_state=LASTING_STATE,
+        )
 
-    @property
-    def _uses_reported_examples(self) -> bool:
-        return self.stretch or self.raise_f
-
-    @property
-    def _raised_f_state(self) -> str:
-        return "raised_f" if self.raise_f else ""
+    def report_state(self, state: Mapping[str, Any]) -> StateReport:
+        return StateReport(
+            raised_f=state.get("raised_f", 0),
+            stretch=state.get("latest_stretch", 1.0),
+            is_outvoted=bool(state.get("is_outvoted")),
+            result_loss=state.get("result_validation_loss"),
+            damping=state.get("recent_damping", {}),
+            harm=state.get("harm_score", {}),
+            effects=state.get("own_effect", {}),
+        )

@@ -35,8 +35,6 @@ Senders = tuple[int, ...]
 """The indices of the replies that hold a part."""
 SERVER = "server"
 """The argument of aggregators for the server's own update."""
-FAMILY_MEMBERS = "family_members"
-OWNER_STATE = FAMILY_MEMBERS, "array_claims"
 SAMPLED_SPANS = 64  # the distances in a large model are estimated from so many spans
 SPAN_WIDTH = 1 << 11  # coordinates
 
@@ -121,7 +119,8 @@ class _PartAggregator:
         everyone = tuple(range(len(self.models)))
         max_senders = min(2 * self.runner.f, len(everyone) - 1)  # beside f owners, f attackers may send an array
         rare = [name for indices, names in parts.items() if len(indices) <= max_senders for name in names]
-        if not rare or not getattr(self.runner.operator.parts[-1], "own_arrays", False):
+        owner_state = self.runner.operator.parts[-1].declare_traits().partial_state
+        if not rare or not owner_state:
             return [], extras
         start = self.origin.arrays
         completed = replace(self, models=[{**start, **model} for model in self.models])
@@ -129,9 +128,9 @@ class _PartAggregator:
             result = completed.aggregate_part(everyone, rare, {**extras, "are_partial": True})
         except RowsError:  # each of their parts then reports its fault
             return [], extras
-        if FAMILY_MEMBERS not in result.state:
+        if any(name not in result.state for name in owner_state):  # nobody owns an array
             return [], extras
-        extras = {**extras, **{name: result.state[name] for name in OWNER_STATE}}
+        extras = {**extras, **{name: result.state[name] for name in owner_state}}
         learned = {}
         for name, change in result.value.items():
             # An array that has converged needs no votes either.

@@ -295,7 +295,7 @@ class _Replies(RoundUpdates):
         extras: dict[str, Any] = {}
         if self._examples_cap is not None:
             extras["sample_weights"] = np.minimum(np.array(self.examples) / self._examples_cap, 1)
-        if getattr(skip_filters(runner.operator), "_uses_reported_examples", False):
+        if skip_filters(runner.operator).declare_traits().reads_examples:
             extras["reported_examples"] = list(map(float, self.examples))
         if runner.server_update is not None:
             extras[SERVER] = _compute_server_update(runner.server_update, self._model.record, self._model.sent)

@@ -34,6 +34,7 @@ from byzflow_aggregators.clamped_mean import FADING_NORM_RATIO
 
 SCORE, EXCLUDED_ROUNDS, IS_STRONG, CAUSE, AGREEMENT, UNUSED, COLUMNS = range(7)
 """The first numbers of a sender's entry, as checkpoints hold them. At a server, its recent direction follows."""
+LASTING_STATE = {"sender_evidence": COLUMNS}  # a sender that is absent for long loses its direction
 
 SCORE_DECAY = 0.6
 # One round so never excludes a sender by itself.

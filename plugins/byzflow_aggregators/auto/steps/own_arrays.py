@@ -30,6 +30,7 @@ NAME, SIZE, FAMILY, CLAIMANTS, HAS_MODEST_OWNER, L1, L2, PEAK, CLAIMED_ARRAYS, L
 UNSEEN, UNCLAIMED, FIRST_CLAIM = 0, -1, 1
 MAX_IDLE_SHARE = 0.1  # not 0, since other sites may change the array by weight decay or rounding
 MAX_CLAIM_RATIO = 1.5  # below 2, so that nobody has another site's head beside its own
+PARTIAL_STATE = "family_members", "array_claims"  # it lasts from a call with partial models
 
 
 class OwnerState:
