@@ -1,8 +1,11 @@
 """`client_app` with a frozen backbone: only the arrays that the server sends travel."""
 
+from copy import deepcopy
+
 import lightning.pytorch as pl
 import pytest
 import torch
+from lightning.pytorch.callbacks import ModelPruning
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
@@ -72,6 +75,30 @@ class Tied(FineTuned):
         self.twin = self.head
 
 
+class Pruned(FineTuned):
+    def configure_callbacks(self):
+        return ModelPruning("l1_unstructured", [(self.head, "weight")], amount=0)
+
+
+class WithTeacher(FineTuned):
+    def setup(self, stage):
+        self.teacher = deepcopy(self.head)
+
+    def teardown(self, stage):
+        del self.teacher
+
+
+class CompiledLater(FineTuned):
+    def configure_model(self):
+        self.backbone = torch.compile(self.backbone, backend="eager")
+        self.head = torch.compile(self.head, backend="eager")
+
+
+class GrownInSetup(FineTuned):
+    def setup(self, stage):
+        self.adapter = nn.Linear(2, 2)
+
+
 class Site(pl.LightningDataModule):
     def train_dataloader(self):
         x = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
@@ -88,7 +115,9 @@ def make_arrays(names):
     return {name: array + 1 for name, array in FineTuned().state_dict().items() if name in names}
 
 
-@pytest.mark.parametrize("module", [FineTuned, FrozenInSetup, WithoutSavedBackbone, Tied])
+@pytest.mark.parametrize(
+    "module", [FineTuned, FrozenInSetup, WithoutSavedBackbone, Tied, Pruned, WithTeacher, CompiledLater]
+)
 def test_the_head_alone_trains_as_within_the_whole_model(module):
     head = make_arrays(HEAD)
     whole = read_reply_weights(send_arrays(make_app(), FineTuned().state_dict() | head))
@@ -104,12 +133,24 @@ def test_the_head_alone_trains_as_within_the_whole_model(module):
         (lambda: FineTuned(is_frozen=False), "train", "backbone.0.weight"),
         (lambda: FineTuned(is_frozen=False), "evaluate", "backbone.0.weight"),
         (UnfrozenLater, "train", "backbone.0.weight"),
+        (GrownInSetup, "train", "adapter.weight"),
     ],
 )
 def test_a_missing_trainable_array_is_an_error(module, kind, missing):
     reason = send_arrays(make_app(module), make_arrays(HEAD), kind).error.reason
     assert missing in reason
     assert "strict_loading" in reason
+
+
+@pytest.mark.parametrize("buffers", ["send", "local"])
+def test_a_module_that_a_hook_compiles_keeps_the_names_of_the_server(buffers, caplog):
+    def train(module):
+        grid = LocalGrid({1: make_app(module, buffers=buffers)})
+        first = read_reply_weights(send_arrays(grid, FineTuned().state_dict()))
+        return read_reply_weights(send_arrays(grid, first, server_round=2))
+
+    torch.testing.assert_close(train(CompiledLater), train(FineTuned))
+    assert "changes are lost" not in caplog.text
 
 
 def test_an_unknown_array_is_an_error_unless_the_module_allows_it():
