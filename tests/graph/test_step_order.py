@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from PIL import Image
 
 from byzflow.actors import ActorPool, ActorPoolConfig, here, run_blocking
 from byzflow.actors.thread import ThreadBackend
@@ -45,8 +46,8 @@ def run_graph(graph, threads=2, workers=2, executor=ThreadPoolExecutor, backend=
 
 
 def make_large_tensor():
-    """Return a tensor that counts as `LOAD_BYTES`, and takes no memory."""
-    return torch.zeros(1, dtype=torch.uint8).expand(LOAD_BYTES)
+    """Return a tensor that counts as `LOAD_BYTES`, and takes no memory, since nothing writes to it."""
+    return torch.empty(LOAD_BYTES, dtype=torch.uint8)
 
 
 @pytest.mark.medium
@@ -85,14 +86,25 @@ def test_few_large_values_are_alive_at_once(shape, options):
         (lambda: SimpleNamespace(state={"w": [make_large_tensor()]}), LOAD_BYTES),
         (lambda: [make_large_tensor()] * 9, LOAD_BYTES),
         (lambda: torch.nn.Sequential(torch.nn.Linear(1000, 1000, device="meta")), 4e6),
-        (lambda: np.zeros(10**6)[::2], 4e6),
+        (lambda: np.zeros(10**6)[::2], 8e6),
+        (lambda: make_large_tensor()[:1], LOAD_BYTES),
+        (lambda: make_large_tensor().split(LOAD_BYTES // 10), LOAD_BYTES),
+        (lambda: make_large_tensor()[:1].numpy(), LOAD_BYTES),
+        (lambda: Image.new("RGB", (1000, 1000)), 4e6),
         (lambda: bytearray(10**6), 1e6),
         (lambda: np.arange(1e5).tolist(), 32e5),
         (lambda: (bytes(10**6), lambda: torch), 1e6),
     ],
 )
 def test_the_size_of_a_result_includes_its_parts(make_result, size):
-    assert memory._estimate_bytes(make_result()) == pytest.approx(size, rel=0.05)
+    assert memory._estimate_blocks(make_result()).total() == pytest.approx(size, rel=0.05)
+
+
+@pytest.mark.parametrize("make_result", [lambda: torch.nn.LazyLinear(2), lambda: [weakref.proxy(threading.Event())]])
+def test_a_result_without_a_size_reaches_its_consumer(make_result):
+    builder = GraphBuilder()
+    consumer = builder.node(lambda value: 1, value=builder.node(make_result))
+    assert list(asyncio.run(NodeScheduler(builder.build(consumer)).run()).values()) == [1]
 
 
 class RandomGraph:
@@ -169,11 +181,15 @@ def test_a_graph_ends_as_in_the_order_of_readiness():
     assert 15 < sum(expected) < 135
 
 
-@pytest.mark.parametrize(("loads", "hangs"), [(9, False), (20, True)])
-def test_only_beyond_the_budget_can_a_graph_hang_and_the_log_then_names_the_waiting_steps(loads, hangs, caplog):
+@pytest.mark.parametrize(("loads", "is_shared", "hangs"), [(9, False, False), (20, True, False), (20, False, True)])
+def test_only_beyond_the_budget_can_a_graph_hang_and_the_log_then_names_the_waiting_steps(
+    loads, is_shared, hangs, caplog
+):
+    shared = make_large_tensor()
+
     async def load():
         await asyncio.sleep(1)
-        return make_large_tensor()
+        return {"data": shared[1:] if is_shared else make_large_tensor()}
 
     async def send():
         has_sent.set()
