@@ -117,6 +117,10 @@ class Description(_Part, frozen=True):
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise DataError(f"malformed description of the data: {format_error(error):.200}") from None
 
+    def drop_unused(self) -> Self:
+        """Return the description of what a model gets, without the unused columns and their reasons."""
+        return msgspec.structs.replace(self, columns=tuple(column for column in self.columns if column.width))
+
     def digest(self) -> str:
         """Return a short hash. It ignores the last digits of numbers, which may differ between machines."""
         rounded = json.loads(self.to_json(), parse_float=lambda text: f"{float(text):.9g}")
