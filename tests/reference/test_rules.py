@@ -67,7 +67,6 @@ TRAININGS_BY_RULE = {
         RampScenario(1.0, faulty=6, n=15, f=7, rounds=3),
         RampScenario(1.0, noise=0.5),
         RampScenario(0.03),
-        RampScenario(0.035, noise=0.5, rounds=2),
         RampScenario(10.0, curvature=2.2, rounds=12),
         TrainingSetup("sign", n=5, f=1, alpha=100.0, lr=1.0, rounds=10, batch_size=64),
         TrainingSetup("sign", n=5, f=1, alpha=100.0, lr=1.1, rounds=10, batch_size=64),

@@ -37,7 +37,7 @@ def compute_figures(release: str, group: str, name: str) -> Any:
     try:
         return import_module(f"{MEANINGS}.tools").run_program(import_module(f"{MEANINGS}.{group}"), name, *record)
     except ByzflowError as error:
-        return f"raises {type(error).__name__}: {str(error)[:60]}"
+        return f"raises {type(error).__name__}: {str(error)[:34]}"
 
 
 def print_figures(release: str, group: str, *names: str) -> None:

@@ -134,6 +134,7 @@ def test_files_of_nodes_and_ranks_give_the_same_values(release: str, tmp_path: P
     copy = shutil.copytree(FOLDER / release, tmp_path / release, copy_function=shutil.copyfile)
     run_open_all_script(copy, "--write", *WITH_PROCESSES)
     recorded, actual = (json.loads((folder / "expected.json").read_text()) for folder in (FOLDER / release, copy))
+    recorded["config"]["star.toml"].get("data", {}).pop("reader", None)  # a removed key, which the file does not set
     compare = import_program(FOLDER / release / "open_all.py").differences
     for part in WITH_PROCESSES:
         with subtests.test(part):

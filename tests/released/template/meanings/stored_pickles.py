@@ -139,7 +139,7 @@ def errors_keep_their_class():
 
 @program
 def module_saved_during_fit():
-    module = torch.load("module.pt", weights_only=False)
+    module = torch.load("module.pt", pickle_module=byzflow.upgrade, weights_only=False)
     output = module(torch.ones(1, 1)).item()
     make_trainer(max_steps=1).fit(module, make_loader([1.0]))
     return {"output": output, "w after a plain step": module.w}
