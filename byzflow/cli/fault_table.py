@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import click
 import msgspec
 
-from byzflow.common.fault_file import read_faults, summarize_faults
+from byzflow.common.fault_file import summarize_faults
 from byzflow.common.json_text import json_text
 from byzflow.errors import sanitize_line
+from byzflow.verdicts.files import RunFile
 from byzflow.verdicts.ranks import judge_faults
 
 
-def print_faults(path: Path, as_json: bool) -> None:
+def print_faults(file: RunFile, as_json: bool) -> None:
     """Print the table of a file of faults, with the evidence and the advice below it."""
-    faults, cut_lines = read_faults(path)
+    faults = file.faults
     summaries = summarize_faults(faults)
     if as_json:
         reports = msgspec.to_builtins(faults)
-        verdict = judge_faults(faults).as_dict() if faults else None
-        tables = {"faults": [s._asdict() for s in summaries], "reports": reports, "cut_lines": cut_lines}
+        verdict = judge_faults(faults).as_dict()
+        tables = {"faults": [s._asdict() for s in summaries], "reports": reports, "cut_lines": file.cut_lines}
         click.echo(json_text(tables | {"verdict": verdict}, 2))
         return
     from rich.table import Table
@@ -42,5 +41,5 @@ def print_faults(path: Path, as_json: bool) -> None:
         console.print()
         for line in (f"rank {summary.rank}, step {summary.first_step}: {summary.evidence}", f"Next: {summary.advice}"):
             console.print(Text(sanitize_line(line)), soft_wrap=True)  # the file may come from somebody else
-    if cut_lines:
-        console.print(f"\nIncomplete lines, as after a crash or with a full disk: {cut_lines}")
+    if file.cut_lines:
+        console.print(f"\nIncomplete lines, as after a crash or with a full disk: {file.cut_lines}")

@@ -15,8 +15,9 @@ from byzflow.federation.result_text import compute_mean_weights, format_kept_rou
 from byzflow.federation.round_report import History, RoundReport
 from byzflow.learning.coefficients import Coefficients, format_coefficients
 from byzflow.peers.network.messages import NodeId
+from byzflow.verdicts.conversion import convert_run
 from byzflow.verdicts.files import make_verdict
-from byzflow.verdicts.rounds import convert_report, find_ignored, name_node
+from byzflow.verdicts.rounds import find_ignored, name_node
 from byzflow.verdicts.verdict import Verdict
 
 
@@ -165,6 +166,6 @@ def _name_ignored_sites(
 ) -> tuple[str, ...]:
     if not rounds or rounds[-1].moved:  # a graph has no single model
         return ()
-    ignored_names = find_ignored([convert_report(vars(report)) for report in rounds])
+    ignored_names = find_ignored(convert_run(rounds))
     ignored = [node for node in nodes if name_node(node, rounds[-1].names.get(node)) in ignored_names]
     return tuple(rounds[-1].site_name(node) for node in ignored if node not in byzantine)

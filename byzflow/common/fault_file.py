@@ -11,12 +11,10 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from byzflow.common import formats, text_files
+from byzflow.common import formats
 from byzflow.common.output_files import append_bytes, check_kind
 from byzflow.errors import SpecError
 
-MAX_FILE_BYTES = 1 << 28
-MAX_LINE_BYTES = 1 << 16
 LINE_START = '{"record":"fault"'
 RARE_SAMPLE = "rare sample"  # the kind of a report that withdraws the earlier jumps of its rank
 COMMON_FAILURE = "common failure"  # it withdraws the earlier NaN and errors of its rank, since all ranks have them
@@ -64,38 +62,6 @@ def append_fault(path: Path, fault: Fault) -> None:
         separator = b"" if file.read(1) in (b"", b"\n") else b"\n"  # after a line that a crash has cut
         line = json.dumps(msgspec.to_builtins(fault), separators=(",", ":"))  # ASCII, so no cut splits a character
         append_bytes(file, separator + line.encode() + b"\n")
-
-
-def is_fault_file(path: Path) -> bool:
-    """Return whether a file begins with faults. False if it cannot be read."""
-    try:
-        if not path.is_file():  # a pipe can be read only once
-            return False
-        with path.open("rb") as file:
-            start = file.read(MAX_LINE_BYTES).replace(b"\0", b"").replace(b" ", b"")  # as in UTF-16, or reformatted
-    except OSError:
-        return False
-    return LINE_START[1:].encode() in start
-
-
-def read_faults(path: Path) -> tuple[list[Fault], int]:
-    """Return the faults of a file, and the number of lines that a crash or a full disk has cut.
-
-    Raises SpecError, with the line, for any other invalid line.
-    """
-    content = text_files.read_file_text(path, MAX_FILE_BYTES)
-    faults, cut_lines = [], 0
-    for number, line in enumerate(content.split("\n"), 1):
-        if not line.strip():
-            continue
-        formats.check_line_version(f"{path}, line {number}", line, formats.FAULTS)
-        try:
-            faults.append(msgspec.json.decode(line, type=Fault))
-        except (msgspec.MsgspecError, RecursionError) as error:
-            if isinstance(error, msgspec.ValidationError) or not LINE_START.startswith(line[: len(LINE_START)]):
-                raise SpecError(f"{path}, line {number} is not a valid fault of a rank: {error}") from None
-            cut_lines += 1
-    return faults, cut_lines
 
 
 class FaultSummary(NamedTuple):

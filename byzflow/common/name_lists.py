@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+
+NODE_IN_TEXT = re.compile(r"\bnode[ -]([0-9]+)\b")
 
 
 def join_names(names: Iterable[object], limit: int) -> str:
@@ -15,3 +17,10 @@ def join_names(names: Iterable[object], limit: int) -> str:
 def join_versions(versions: Iterable[str]) -> str:
     """Return "0.9.0 and 0.10.0", in the order of their numbers."""
     return " and ".join(sorted(versions, key=lambda version: [int(part) for part in re.findall(r"\d+", version)]))
+
+
+def insert_names(text: str, names: Mapping[int, str]) -> str:
+    """Return a line of the log with a name in place of each "node ID" that has one."""
+    if not names:
+        return text
+    return NODE_IN_TEXT.sub(lambda match: names.get(int(match[1][:30]), match[0]), text)

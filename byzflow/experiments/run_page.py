@@ -24,6 +24,8 @@ from byzflow.experiments.verdict_page import (
     render_validation_loss,
     render_verdict,
 )
+from byzflow.records.record import RoundRecord
+from byzflow.records.round_audit import RoundAudit
 from byzflow.verdicts.evaluations import EXAMPLES, Evaluation, collect_last_evaluations
 from byzflow.verdicts.files import RunFile
 from byzflow.verdicts.identities import join_reported_ids
@@ -37,8 +39,9 @@ MAX_RECALL_CURVES, MAX_CURVES = 4, 24
 def read_run_file(path: str | Path) -> RunFile:
     """Raises SpecError for a file without rounds."""
     file = RunFile(path)
-    if file.read_all():
-        warnings.warn(f"the last line of {path} is cut, so it is skipped", stacklevel=3)
+    file.read_all()
+    if file.cut_lines:
+        warnings.warn(f"a line of {path} is cut, so it is skipped", stacklevel=3)
     return file
 
 
@@ -46,17 +49,19 @@ def render_run_page(path: str | Path) -> str:
     """Return the page of a file that `RunFile` reads."""
     file = read_run_file(path)
     by_site = join_reported_ids(file.rounds)
-    verdict, rounds = file.judge(), file.reports
+    verdict = file.judge()
+    rounds = [record for record in file.records if isinstance(record, RoundRecord)]
+    audits = [record for record in file.records if isinstance(record, RoundAudit)]
     assert verdict is not None
     page = f"{render_head('Training report')}<p>Source: {escape(Path(path).name)}</p>"
     page += f"{render_verdict(verdict)}{render_share_map(by_site, verdict)}{render_validation_loss(by_site)}"
-    page += f"{_render_claims(by_site, verdict)}{_render_evaluations(file.evaluations)}"
+    page += f"{_render_claims(by_site, verdict)}{_render_evaluations(audits)}"
     if rounds:
-        malicious = {str(node) for record in rounds for node in record.get("byzantine", ())}
+        malicious = {str(node) for record in rounds for node in record.byzantine}
         page += (
             f"<h2>Result</h2><p>{escape(_summarize_run(rounds, len(malicious)))}</p>{_render_curves(rounds)}"
             f"{_render_recalls(rounds)}{_render_sites(rounds)}"
-            f"{_render_influence(rounds, malicious)}{_render_settings(rounds[0].get('settings') or {})}"
+            f"{_render_influence(rounds, malicious)}{_render_settings(file.settings)}"
         )
     return f"{page}</html>\n"
 
@@ -99,10 +104,17 @@ def _format_claim(value: float | None) -> str:
     return f"{value:,.0f}" if 1000 <= value < 1e12 else f"{value:.3g}"
 
 
-def _render_evaluations(evaluations: Mapping[str, Mapping[int, Mapping[str, float]]]) -> str:
+def _render_evaluations(audits: Sequence[RoundAudit]) -> str:
     """Return a curve for each metric of a Flower run's model."""
+    evaluations: dict[str, dict[int, Mapping[str, float]]] = {"server": {}, "clients": {}}
+    for audit in audits:
+        if audit.step == "train":  # it has the server's metrics of the round before
+            evaluations["server"][audit.server_round - 1] = audit.model_metrics
+            evaluations["server"][audit.server_round] = audit.basis.get("final_metrics", {})
+        else:
+            evaluations["clients"][audit.server_round] = audit.model_metrics
     series: dict[tuple[str, str], dict[int, float]] = {}
-    for source, by_round in sorted(evaluations.items(), reverse=True):  # the server's first
+    for source, by_round in evaluations.items():
         for number, metrics in by_round.items():
             for name, value in metrics.items():
                 series.setdefault((source, name), {})[number] = value
@@ -114,24 +126,24 @@ def _render_evaluations(evaluations: Mapping[str, Mapping[int, Mapping[str, floa
     return f'<h2>Round by round</h2><div class="curves">{"".join(figures)}</div>' if figures else ""
 
 
-def _summarize_run(rounds: Sequence[Mapping[str, Any]], malicious: int) -> str:
-    nodes = {str(node) for record in rounds for node in record.get("connected", ())}
-    last: dict[str, Any] = next((record["metrics"] for record in reversed(rounds) if record.get("metrics")), {})
+def _summarize_run(rounds: Sequence[RoundRecord], malicious: int) -> str:
+    nodes = {str(node) for record in rounds for node in record.connected}
+    last: Mapping[str, float] = next((record.metrics for record in reversed(rounds) if record.metrics), {})
     sizes = f"{len(nodes)} nodes{f', {malicious} of them malicious' if malicious else ''}, {len(rounds)} rounds"
-    figures = ", ".join(f"{name} {value:.4g}" for name, value in drop_recalls(last).items() if value is not None)
-    if any(record.get("from_sites") for record in rounds):
+    figures = ", ".join(f"{name} {value:.4g}" for name, value in drop_recalls(last).items() if not math.isnan(value))
+    if any(record.from_sites for record in rounds):
         figures += " (over the sites)" * bool(figures)
     return f"{sizes}. In the end: {figures}." if figures else f"{sizes}."
 
 
-def _render_curves(rounds: Sequence[Mapping[str, Any]]) -> str:
+def _render_curves(rounds: Sequence[RoundRecord]) -> str:
     """Return a curve for each metric, and for the distance between the honest models."""
     series: dict[str, dict[int, float]] = {}
     for record in rounds:
-        for name, value in drop_recalls(record.get("metrics") or {}).items():
-            if value is not None:
-                series.setdefault(name, {})[record["round"] + 1] = value
-    if apart := {record["round"] + 1: record["apart"] for record in rounds if record.get("apart") is not None}:
+        for name, value in drop_recalls(record.metrics).items():
+            if not math.isnan(value):
+                series.setdefault(name, {})[record.round + 1] = value
+    if apart := {record.round + 1: record.apart for record in rounds if record.apart is not None}:
         series["mean distance of the honest models from their mean"] = apart
     svg = "".join(
         f"<figure><figcaption>{escape(format_metric(name))}</figcaption>"
@@ -141,13 +153,13 @@ def _render_curves(rounds: Sequence[Mapping[str, Any]]) -> str:
     return f'<h2>Round by round</h2><div class="curves">{svg}</div>' if svg else ""
 
 
-def _render_recalls(rounds: Sequence[Mapping[str, Any]]) -> str:
+def _render_recalls(rounds: Sequence[RoundRecord]) -> str:
     """Return the recall of each class: a curve for few classes, and a table of the last values for many."""
     series: dict[str, dict[int, float]] = {}
     for record in rounds:
-        for name, value in (record.get("metrics") or {}).items():
-            if name.startswith(RECALL) and value is not None:
-                series.setdefault(name.removeprefix(RECALL), {})[record["round"] + 1] = value
+        for name, value in record.metrics.items():
+            if name.startswith(RECALL) and not math.isnan(value):
+                series.setdefault(name.removeprefix(RECALL), {})[record.round + 1] = value
     if not series:
         return ""
     last = {name: values[max(values)] for name, values in series.items()}
@@ -162,26 +174,26 @@ def _render_recalls(rounds: Sequence[Mapping[str, Any]]) -> str:
     return f"<h2>Recall by class</h2><p>The share of a class's test samples that the model finds.</p>{shown}"
 
 
-def _render_sites(rounds: Sequence[Mapping[str, Any]]) -> str:
-    last = next((record for record in reversed(rounds) if record.get("sites")), None)
+def _render_sites(rounds: Sequence[RoundRecord]) -> str:
+    last = next((record for record in reversed(rounds) if record.sites), None)
     if last is None:
         return ""
-    names = last.get("names", {})
-    sites = {names.get(node, f"node-{node}"): last["sites"].get(node, {}) for node in {**names, **last["sites"]}}
+    names = last.names
+    sites = {names.get(node, f"node-{node}"): last.sites.get(node, {}) for node in {**names, **last.sites}}
     if len({name for metrics in sites.values() for name in metrics if name.startswith(RECALL)}) > MAX_RECALL_CURVES:
         sites = {site: drop_recalls(metrics) for site, metrics in sites.items()}
-    text = f"Metrics after round {last['round'] + 1} on each site's own test data, as the site reports them."
+    text = f"Metrics after round {last.round + 1} on each site's own test data, as the site reports them."
     return f"<h2>Site by site</h2><p>{text}</p>{_render_table('site', sites)}"
 
 
-def _render_table(corner: str, rows: Mapping[str, Mapping[str, float | None]]) -> str:
+def _render_table(corner: str, rows: Mapping[str, Mapping[str, float]]) -> str:
     """Return named rows of metrics as a table, in which shares have colours."""
     columns = list(dict.fromkeys(name for metrics in rows.values() for name in metrics))
     body = ""
     for row, metrics in rows.items():
         body += f"<tr><th>{escape(row)}</th>"
         for name in columns:
-            if (value := metrics.get(name)) is None:
+            if math.isnan(value := metrics.get(name, math.nan)):
                 body += '<td class="open">none</td>'
                 continue
             background, foreground = pick_colours(0 if has_unit(name) else value)
@@ -192,20 +204,20 @@ def _render_table(corner: str, rows: Mapping[str, Mapping[str, float | None]]) -
     return f'<div class="maps"><div><table><thead><tr>{heads}</tr></thead><tbody>{body}</tbody></table></div></div>'
 
 
-def _render_influence(rounds: Sequence[Mapping[str, Any]], malicious: Collection[str]) -> str:
+def _render_influence(rounds: Sequence[RoundRecord], malicious: Collection[str]) -> str:
     """Return the picture of the weights in a graph, if the file has those of each receiver."""
-    moved = [record["moved"] for record in rounds if record.get("moved")]
+    moved = [record.moved for record in rounds if record.moved]
     if not moved:
         return ""
     squares = " Squares are malicious nodes." if malicious else ""
     return (
         "<h2>Who moved the model</h2><p>An arrow is as wide as the weight of a node's model at its receiver, a mean "
         f"over the rounds in which it arrived. Point at it to read the weight.{squares}</p>"
-        f"{render_weight_graph(moved, malicious)}{_render_node_names(rounds[-1].get('names', {}))}"
+        f"{render_weight_graph(moved, malicious)}{_render_node_names(rounds[-1].names)}"
     )
 
 
-def _render_node_names(names: Mapping[str, str]) -> str:
+def _render_node_names(names: Mapping[Any, str]) -> str:
     named = (f"<span>{escape(node)}: {escape(name)}</span> " for node, name in names.items() if name != f"node-{node}")
     return f'<p class="key">{key}</p>' if (key := "".join(named)) else ""
 
@@ -223,7 +235,7 @@ def _quote_toml_key(key: str) -> str:
     return f"{table}.class_weights.{json_text(name)}" if name else key
 
 
-def render_weight_graph(rounds: Sequence[Mapping[str, Mapping[str, float]]], malicious: Collection[str]) -> str:
+def render_weight_graph(rounds: Sequence[Mapping[Any, Mapping[Any, float]]], malicious: Collection[str]) -> str:
     """Return the nodes on a circle, as SVG, with an arrow for the mean weight that a receiver gave a sender."""
     arrived = defaultdict[tuple[str, str], list[float]](list)
     for record in rounds:

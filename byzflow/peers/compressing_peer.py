@@ -23,10 +23,11 @@ from byzflow.common.numerics import is_finite, view_bits
 from byzflow.errors import NotWritten, WireError
 from byzflow.peers.compression import Change, Encoder, decode_change, is_change, measure_distance, store_state
 from byzflow.peers.loop_peer import FIRST, MIXED, LoopPeer, Offer
-from byzflow.peers.mixer import Received, Report
+from byzflow.peers.mixer import Received
 from byzflow.peers.module_state import State
 from byzflow.peers.network.messages import NodeId
 from byzflow.peers.network.protocol import Contract, check_digest
+from byzflow.records.record import RoundRecord
 
 
 @dataclass
@@ -56,10 +57,10 @@ class CompressingPeer(LoopPeer):
         self._last_move = 0.0
         self._disk_error: NotWritten | None = None
 
-    async def end_mix(self, received: Received, state: State, report: Report) -> Report:
+    async def end_mix(self, received: Received, state: State, record: RoundRecord) -> RoundRecord:
         models = state.parameters.numpy(), received.start.parameters.numpy()
         self._last_move = await asyncio.to_thread(measure_distance, *models)
-        return await super().end_mix(received, state, report)
+        return await super().end_mix(received, state, record)
 
     async def _publish_offer(self, own: Offer) -> Offer:
         if own.state is None:

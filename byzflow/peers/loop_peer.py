@@ -12,6 +12,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import replace
 from itertools import combinations
 from logging import getLogger
 from pathlib import Path
@@ -24,13 +25,14 @@ from byzflow.errors import ActorError, FederationError, QuorumLost
 from byzflow.peers.catch_up import compute_median_state, find_run_progress
 from byzflow.peers.first_model import choose_first_state
 from byzflow.peers.links import CONNECT_GRACE_S, NEVER_CONNECTED, Address, LinkedNode, format_url, resolve_key_folder
-from byzflow.peers.mixer import Received, Report
+from byzflow.peers.mixer import Received
 from byzflow.peers.module_state import ModuleState, State
 from byzflow.peers.network.local import FIRST_WAIT_WARNING_S
 from byzflow.peers.network.messages import NodeId
 from byzflow.peers.network.protocol import Contract, check_no_value
 from byzflow.peers.network.tcp import EARLIER_RUN, TcpNetwork
 from byzflow.peers.notices import NOTICE, PLAN, Notice, Notices, check_notice, check_plan, is_unchanged
+from byzflow.records.record import RoundRecord
 from byzflow.topology.graph import Topology
 from byzflow.transport.handshake import OtherTerms
 from byzflow.transport.hub import MAX_BACKOFF_S, Unreachable
@@ -167,22 +169,23 @@ class LoopPeer(LinkedNode):
         offers = {node: self._offers[node].get(self._round) for node in nodes}
         return {node: offer.state for node, offer in offers.items() if offer and offer.state and offer.type == TRAINED}
 
-    async def end_mix(self, received: Received, state: State, report: Report) -> Report:
-        """End the round with the mixed state. Return the mixer's report, with what the connections have shown."""
+    async def end_mix(self, received: Received, state: State, record: RoundRecord) -> RoundRecord:
+        """End the round with the mixed state. Return the mixer's record, with what the connections have shown."""
         self._end_round(state)
         receivers = self.network.lines.keys() - self._leavers
-        for node, notice in self.notices.update(report, receivers, self._has_trained).items():
+        for node, notice in self.notices.update(record, receivers, self._has_trained).items():
             self.network.post([node], NOTICE, list(notice), received.round)
-        report = self.notices.add_findings(report)
-        facts = {"connected": self.network.linked, **self._measure_traffic(), **report}
-        facts["absent"] = self._explain_missing(received.missing) | dict.fromkeys(self.finished, FINISHED_EARLY)
-        facts["missing"] = tuple(facts["absent"])
-        if "loss" in facts.get("basis", {}):
-            facts["basis"] = {**facts["basis"], "is_loss_of_sites": True}
-        facts["refused"] = self._pop_new_refusals()
+        absent = self._explain_missing(received.missing) | dict.fromkeys(self.finished, FINISHED_EARLY)
+        basis = record.basis.copy()
+        if "loss" in basis:
+            basis["is_loss_of_sites"] = True
         if delays := self._times.summarize(min(MIN_DELAY_S, self._timeout)):
-            facts["basis"] = {**facts.get("basis", {}), **delays, "host": PEER.name}
-        return facts
+            basis |= delays
+            basis["host"] = PEER.name
+        facts: dict[str, Any] = {"absent": absent, "missing": tuple(absent), **self._measure_traffic()}
+        connected = record.connected or self.network.linked
+        record = self.notices.add_findings(record)
+        return replace(record, connected=connected, refused=self._pop_new_refusals(), basis=basis, **facts)
 
     async def finish(self, state: State) -> None:
         """Follow the peers that still train, until the run is over."""

@@ -6,6 +6,7 @@ A notice is a claim, so it never changes a mix. It only reaches the log and the 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from logging import getLogger
 from typing import Any, NamedTuple
 
@@ -13,9 +14,9 @@ import torch
 from torch import Tensor
 
 from byzflow.common.name_lists import join_names
-from byzflow.peers.mixer import Report
 from byzflow.peers.network.messages import NodeId
 from byzflow.peers.network.protocol import MAX_ROUND, Contract
+from byzflow.records.record import RoundRecord
 from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS
 
 log = getLogger("byzflow")
@@ -71,20 +72,19 @@ class Notices:
         self.received.pop(node, None)
         self._sent.pop(node, None)
 
-    def update(self, report: Report, receivers: Iterable[NodeId], has_trained: bool) -> dict[NodeId, Notice]:
+    def update(self, record: RoundRecord, receivers: Iterable[NodeId], has_trained: bool) -> dict[NodeId, Notice]:
         """Return the notices that this round has changed."""
         self._idle_rounds = 0 if has_trained else self._idle_rounds + 1
         is_idle = self._idle_rounds >= MIN_COMPARED_ROUNDS
-        suspects = report.get("suspects") or {}
         changes = {}
         for node in receivers:
-            notice = Notice(is_idle, node in report.get("excluded", ()), node in suspects)
+            notice = Notice(is_idle, node in record.excluded, node in (record.suspects or ()))
             if notice != self._sent.get(node, Notice()):
                 changes[node] = self._sent[node] = notice
         return changes
 
-    def add_findings(self, report: Report) -> Report:
-        """Return the report with the idle peers, and with this one if more than f others judge it alike."""
+    def add_findings(self, record: RoundRecord) -> RoundRecord:
+        """Return the record with the idle peers, and with this one if more than f others judge it alike."""
         unusual = {node: IDLE for node, notice in self.received.items() if notice.is_idle}
         if self._idle_rounds >= MIN_COMPARED_ROUNDS:
             unusual[self._id] = IDLE
@@ -92,10 +92,10 @@ class Notices:
         excluders = sum(notice.excludes for notice in self.received.values())
         if accusers > self._f:
             evidence = f"{accusers} other peers suspect this peer, and their verdicts say why"
-            report = report | {"suspects": {self._id: evidence} | dict(report.get("suspects") or {})}
+            record = replace(record, suspects={self._id: evidence, **(record.suspects or {})})
         elif excluders > self._f:
             unusual[self._id] = f"{excluders} other peers exclude this peer, and their verdicts say why"
-        return report | {"unusual": unusual | dict(report.get("unusual", {}))}
+        return replace(record, unusual={**unusual, **record.unusual})
 
 
 def is_unchanged(parameters: Tensor, loaded: Tensor) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
 from logging import getLogger
 from pathlib import Path
 from statistics import median
@@ -13,12 +12,12 @@ import numpy as np
 
 from byzflow.aggregation.monitor_sample import sample_updates
 from byzflow.common.name_lists import join_names
-from byzflow.peers.mixer import Received, Report
+from byzflow.peers.mixer import Received
 from byzflow.peers.network.messages import NodeId
+from byzflow.records.record import RoundRecord
 from byzflow.verdicts.costs import MIN_LARGE_RATIO
-from byzflow.verdicts.round_log import RoundLog, append_round
-from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, convert_report, name_node
-from byzflow.verdicts.tables import WHOLE_LINE
+from byzflow.verdicts.round_log import RoundLog
+from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, name_node
 from byzflow.verdicts.verdict import Verdict
 
 log = getLogger("byzflow")
@@ -45,25 +44,20 @@ class PeerLog:
         *,
         advises_sizes: bool = False,
         checks_mixing: bool = False,
-        reports: Sequence[Report] = (),
+        reports: Sequence[RoundRecord] = (),
     ) -> None:
-        self._file = file
         self._advises_sizes = advises_sizes
         self._checks_mixing = checks_mixing
-        self._rounds = RoundLog([convert_report(report) for report in reports])
+        self._rounds = RoundLog(file, reports)
         self._norm_ratios: dict[NodeId, list[float]] = {}
         self._unmixed_rounds = 0
 
-    def add_round(self, received: Received, report: Report) -> None:
-        report = {"round": received.round, "seconds": 0.0, **report}  # a reader knows the file by its first keys
-        report["time"] = datetime.now(UTC).isoformat(timespec="seconds")
+    def add_round(self, received: Received, record: RoundRecord) -> None:
         if self._advises_sizes and len(self._rounds.rounds) < MIN_COMPARED_ROUNDS:
             self._warn_of_large_peers(received)
         if self._checks_mixing:
-            self._check_mixing(received, report)
-        self._rounds.log_round(convert_report(report))
-        if self._file is not None:
-            append_round(self._file, {"format": WHOLE_LINE, **report})
+            self._check_mixing(received, record)
+        self._rounds.log_round(record, logs_faults=False)
 
     def check_partition(self, received: Received, quorum: int) -> None:
         """A peer goes on with `quorum` others, so more missing ones than that can do the same."""
@@ -102,10 +96,10 @@ class PeerLog:
             return None
         return replace(verdict, training={**self._states, **verdict.training})
 
-    def _check_mixing(self, received: Received, report: Report) -> None:
+    def _check_mixing(self, received: Received, record: RoundRecord) -> None:
         """Warn once in a series of rounds in which the models of the others hardly count."""
-        weights = report.get("weights", {})
-        ignored = {received.receiver, *report.get("excluded", ())}
+        weights = record.weights
+        ignored = {received.receiver, *record.excluded}
         others = [weights[node] for node in received.trained if node in weights and node not in ignored]
         if not others or sum(others) > MAX_UNMIXED_WEIGHT * sum(weights.values()):
             self._unmixed_rounds = 0

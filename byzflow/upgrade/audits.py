@@ -15,6 +15,17 @@ if TYPE_CHECKING:
 WRONG_LOSS = "server_loss does not behave like a loss"
 FILTERED = "dropped its update, which may be poisoned or come from unusual data"
 LARGE_SITE = "Its size may explain that"
+MIN_SUSPICION = 0.5
+"""This marks a suspect in the audits up to 0.2, which compared no updates."""
+
+
+def upgrade_audit(line: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a line of an audit with today's keys."""
+    if "suspects" in line:
+        return line
+    scores = {node: figures["suspicion"] for node, figures in line["nodes"].items() if "suspicion" in figures}
+    suspects = {node: f"suspicion {score:.2f}" for node, score in scores.items() if (score or 0) >= MIN_SUSPICION}
+    return {"votes": 0, **line, "suspects": suspects if scores else None}
 
 
 def upgrade_round(round: Round) -> Round:

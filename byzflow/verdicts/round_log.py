@@ -1,19 +1,23 @@
-"""The lines by which a run names its participants while it goes on, and the file of its rounds."""
+"""The lines by which a run names its participants while it goes on."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime
 from functools import cached_property
 from logging import getLogger
 from pathlib import Path
 from typing import Any
 
-from byzflow.common.json_text import json_text
-from byzflow.common.output_files import append_bytes
 from byzflow.errors import sanitize_line
+from byzflow.records.record import RoundRecord
+from byzflow.records.tables import share_tables
+from byzflow.records.writer import RecordWriter
 from byzflow.verdicts import costs
+from byzflow.verdicts.conversion import convert_record, convert_run
 from byzflow.verdicts.protection import list_new_failures
-from byzflow.verdicts.rounds import MIN_WINDOW_ROUNDS, Round, find_ignored, share_round
+from byzflow.verdicts.rounds import MIN_WINDOW_ROUNDS, Round, find_ignored
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 
 log = getLogger("byzflow")
@@ -48,10 +52,15 @@ class LoggedFindings:
 
 
 class RoundLog(LoggedFindings):
-    """The rounds so far of `RobustServer`, a peer or a command."""
+    """Turns the records of `RobustServer`, a peer or a command into lines of the log, of a `file`, and a verdict."""
 
-    def __init__(self, rounds: Sequence[Round] = ()) -> None:
-        self.rounds = list(rounds)
+    writer: RecordWriter | None = None
+    _num_problems = 0
+
+    def __init__(self, file: Path | None = None, earlier: Iterable[RoundRecord] = ()) -> None:
+        self.rounds = convert_run(earlier)
+        if file is not None:
+            self.writer = RecordWriter(file)
 
     def add_round(self, round: Round) -> list[str]:
         """Keep a round, and return a line for each change of the suspects, and for each new finding."""
@@ -61,17 +70,62 @@ class RoundLog(LoggedFindings):
         if "votes" in round.basis and shortage not in self._failures:
             self._failures.add(shortage)
             lines.append(f"{costs.describe_shortage(round)} {costs.advise_on_shortage([round])}")
-        self.rounds.append(share_round(self.rounds, round))
+        self.rounds.append(share_tables(self.rounds[-1] if self.rounds else None, round))
         if self._start_weight_check(len(self.rounds)):
             lines += self._list_new_ignored(self.rounds)
             lines += costs.list_new_costs(self.rounds, self._failures)
         return [sanitize_line(f"round {round.number}: {line}") for line in lines]
 
-    def log_round(self, round: Round, notes: Sequence[str] = ()) -> None:
-        """Keep a round, and warn of its changes, after the host's own notes on it."""
-        lines = [sanitize_line(f"round {round.number}: {note}") for note in notes]
-        for line in lines + self.add_round(round):
+    def log_round(self, record: RoundRecord, notes: Sequence[str] = (), logs_faults: bool = True) -> None:
+        """Keep and write a round. Warn of its faults, of the host's own notes on it, and of its changes."""
+        record = replace(record, time=datetime.now(UTC).isoformat(timespec="seconds"))
+        round = convert_record(record)
+        notes = [*self._list_faults(round), *notes] if logs_faults else notes
+        for line in [sanitize_line(f"round {round.number}: {note}") for note in notes] + self.add_round(round):
             log.warning("%s", line)
+        if self.writer is not None:
+            self.writer.write_record(record)
+
+    def _list_faults(self, round: Round) -> list[str]:
+        """Return each new rejection, and the problem of the 1st, 2nd, 4th ... round without a step."""
+        before = self.rounds[-1].rejected if self.rounds else {}
+        lines = [f"{name} rejected: {why}" for name, why in round.rejected.items() if name not in before]
+        if round.problem:
+            self._num_problems += 1
+            if self._num_problems.bit_count() == 1:
+                lines.append(f"the result is zero, because {round.problem}")
+        return lines
+
+    @property
+    def file_size(self) -> int | None:
+        """The size of the file after the last round. With it, `resume` finds the rounds again."""
+        return None if self.writer is None else self.writer.size
+
+    def resume(self, file_size: int | None, done: int) -> None:
+        """Go on after the `done` rounds of a saved state, which are read from the file if it still has them."""
+        if self.writer is not None:
+            self.writer.resume(file_size)
+            rounds = convert_run(self.writer.read_records())
+            self.rounds = rounds if rounds and rounds[-1].number == done else []
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "rounds": [dict(vars(round)) for round in self.rounds],
+            "named": set(self._named),
+            "failures": set(self._failures),
+            "next_check": self._next_check,
+            "problems": self._num_problems,
+            "file_size": self.file_size,
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.rounds = [Round(**fields) for fields in state["rounds"]]
+        self._named = set(state["named"])
+        self._failures = set(state["failures"])
+        self._next_check = state["next_check"]
+        self._num_problems = state["problems"]
+        if self.writer is not None:
+            self.writer.resume(state["file_size"])
 
     def judge(self) -> Verdict | None:
         return judge_rounds(self.rounds) if self.rounds else None
@@ -90,14 +144,3 @@ def describe_changes(
         elif name not in after:
             lines.append(f"{name} is no longer suspect")
     return lines
-
-
-def append_round(path: Path, line: Mapping[str, Any]) -> bool:
-    """Append a round to its file, and return whether that worked. A full disk must not end the training."""
-    try:
-        with path.open("ab", buffering=0) as file:
-            append_bytes(file, f"{json_text(line)}\n".encode())
-    except OSError as error:
-        log.warning("the audit of round %d is not written: %s", line["round"] + 1, error)
-        return False
-    return True

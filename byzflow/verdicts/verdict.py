@@ -10,6 +10,7 @@ from typing import Any
 
 from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
+from byzflow.records.tables import SharedTable
 from byzflow.upgrade.audits import upgrade_entry
 from byzflow.verdicts import costs, protection
 from byzflow.verdicts.evaluations import describe_metric_gaps
@@ -36,7 +37,6 @@ from byzflow.verdicts.participants import UNUSUAL as UNUSUAL
 from byzflow.verdicts.recovery import describe_recovery
 from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, NODE, Round, apply_latest_names
 from byzflow.verdicts.suspect_history import MIN_MARGIN_ROUNDS, SuspectHistory
-from byzflow.verdicts.tables import SharedTable
 from byzflow.verdicts.training import judge_training
 
 MAX_LINES = 10

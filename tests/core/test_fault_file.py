@@ -9,7 +9,8 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from byzflow.cli import group
-from byzflow.common.fault_file import Fault, append_fault, read_faults
+from byzflow.common.fault_file import Fault, append_fault
+from byzflow.records.reader import RecordFile
 
 FAULT = Fault(
     time="2026-01-01T00:00:00+00:00", step=12, rank=3, host="nöde-7", device="cuda:1", kind="NaN", count=1,
@@ -23,6 +24,12 @@ def fault_file(tmp_path):
     for step, count in ((12, 1), (13, 2), (15, 4), (10, 1)):  # the last one after a restart
         append_fault(path, replace(FAULT, step=step, count=count))
     return path
+
+
+def read_faults(path):
+    file = RecordFile(path)
+    file.read_all()
+    return file.faults, file.cut_lines
 
 
 def invoke_audit(*arguments):

@@ -25,7 +25,7 @@ from byzflow.common.terminal import CleanStream
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.federation.round_report import RoundFile
 from byzflow.ledger import Ledger, check
-from byzflow_flower.audit.file import append_lines, encode_audit, read_audits
+from tests.flower.audit_files import append_audit, read_audits
 from tests.released.releases import FOLDER as RELEASED
 
 CONTROL_TEXT = "\x1b]0;title\x07\x9b2J\u202e[/odd]"
@@ -206,8 +206,8 @@ def test_records_leave_a_file_of_another_kind_alone():
 def test_an_audit_is_readable_after_a_full_disk():
     audit, path = read_audits(RELEASED / "0.2.0/flower/audit.jsonl")[0], prepare_audit_file("audit.jsonl")
     with limit_file_size(30), pytest.raises(OSError, match="too large"):
-        append_lines(path, [encode_audit(audit)])
-    append_lines(path, [encode_audit(audit)])
+        append_audit(path, audit)
+    append_audit(path, audit)
     assert len(read_audits(path)) == 1
 
 

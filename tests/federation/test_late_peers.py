@@ -16,6 +16,7 @@ from byzflow.peers.links import Address
 from byzflow.peers.loop_peer import TRAINED, LoopContract, LoopPeer
 from byzflow.peers.module_state import State
 from byzflow.peers.peer_log import PeerLog
+from byzflow.records.record import RoundRecord
 from byzflow.transport.keys import Keys
 from tests.federation.loop_peers import WAIT_S, run_sites
 from tests.virtual_time import run_in_virtual_time
@@ -59,7 +60,7 @@ def follow_peer(monkeypatch, slow_epochs_s, mixes):
             received = await peer.exchange(STATE._replace(parameters=STATE.parameters + 1))
             waits.append(loop.time() - began)
             senders.append(set(received.trained))
-            log.add_round(received, await peer.end_mix(received, STATE, {}))
+            log.add_round(received, await peer.end_mix(received, STATE, RoundRecord(received.round, 0.0, ())))
         slow.cancel()
         return waits, senders, log.judge()
 

@@ -29,6 +29,7 @@ from byzflow.peers.network.tcp import _Connection
 from byzflow.peers.notices import Notice, Notices
 from byzflow.peers.peer_log import PeerLog
 from byzflow.peers.vector_aggregator import LAGS, VectorAggregator
+from byzflow.records.record import RoundRecord
 from byzflow.registry.spec import parse
 from tests.virtual_time import run_in_virtual_time
 
@@ -282,7 +283,7 @@ def test_a_returning_peer_may_catch_up_unless_it_has_turned_against_this_one(cos
 def test_a_peer_believes_an_accusation_from_more_than_f(kind, finding, count):
     notices = Notices(0, f=2)
     notices.received = dict.fromkeys(range(1, count + 1), Notice(**{kind: True}))
-    assert (0 in notices.add_findings({}).get(finding, {})) == (count > 2)
+    assert (0 in (getattr(notices.add_findings(RoundRecord(0, 0.0, ())), finding) or {})) == (count > 2)
 
 
 @pytest.mark.parametrize(("missing", "is_reported"), [((1, 2), False), ((1, 2, 3), True)])
@@ -297,7 +298,9 @@ def test_missing_peers_that_have_a_quorum_of_their_own_are_reported_once(missing
 def test_other_models_that_keep_getting_a_tenth_of_the_weight_are_reported_once(weight, rounds, warnings, caplog):
     log = PeerLog(checks_mixing=True)
     for _ in range(rounds):
-        log.add_round(Received(0, 0, None, {0: None, 1: None}, (), ()), {"weights": {0: 9, 1: weight}})
+        log.add_round(
+            Received(0, 0, None, {0: None, 1: None}, (), ()), RoundRecord(0, 0.0, (), weights={0: 9, 1: weight})
+        )
     assert caplog.text.count("mixing fails") == warnings
 
 
@@ -323,16 +326,16 @@ def test_a_peer_with_large_updates_in_each_of_the_first_three_rounds_is_named(ra
     log = PeerLog(advises_sizes=True)
     for number, ratio in enumerate(ratios):
         trained = {0: make_state(1), 1: make_state(1), 2: make_state(ratio)}
-        log.add_round(Received(0, number, make_state(0), trained, (), ()), {})
+        log.add_round(Received(0, number, make_state(0), trained, (), ()), RoundRecord(number, 0.0, ()))
     assert caplog.text.count("the updates of node 2") == len(caplog.records) == warnings
 
 
 @pytest.mark.parametrize(("trained", "is_idle"), [([0, 0, 0], True), ([0, 0], False), ([0, 0, 1, 0], False)])
 def test_a_peer_that_does_not_train_for_three_rounds_says_so(trained, is_idle):
     notices = Notices(0, f=1)
-    sent = [notices.update({}, [1], has_trained) for has_trained in trained]
+    sent = [notices.update(RoundRecord(0, 0.0, ()), [1], has_trained) for has_trained in trained]
     assert sent[-1] == ({1: Notice(is_idle=True)} if is_idle else {})
-    assert (0 in notices.add_findings({})["unusual"]) == is_idle
+    assert (0 in notices.add_findings(RoundRecord(0, 0.0, ())).unusual) == is_idle
 
 
 @pytest.mark.parametrize(("has_equal_model", "lengths"), [(True, [64, 6]), (False, [64, 2, 6])])

@@ -21,6 +21,7 @@ from byzflow.peers.absences import Absences
 from byzflow.peers.mixer import MixOptions, Received, make_mixer
 from byzflow.peers.module_state import ModuleState, State
 from byzflow.peers.peer_log import PeerLog
+from byzflow.records.record import RoundRecord
 from byzflow.registry.plugins import installed
 from tests.federation.loop_peers import WAIT_S, are_equal, flatten_model, make_addresses, run_sites
 
@@ -283,7 +284,7 @@ class Peers:
                 received = Received(node, self.round, states[node], trained, missing, ())
                 states[node], report = self.mixers[node].mix(self.module, received)
                 if node == 0:
-                    self.log.add_round(received, report)
+                    self.log.add_round(received, RoundRecord(self.round, 0.0, (), **report))
             for node in missing:
                 states[node] = states[0]
             self.round += 1

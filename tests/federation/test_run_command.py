@@ -23,7 +23,7 @@ from byzflow.cli.run import command
 from byzflow.cli.run_view import draw_sparkline, render_live_view
 from byzflow.config import config, schemas
 from byzflow.federation.nodes import AttackNode
-from byzflow.verdicts.rounds import convert_report
+from byzflow.verdicts.conversion import convert_run
 from tests.tiers import weekly_case
 
 DIGESTS_OPTION = "--set=metrics.digests=true"
@@ -336,7 +336,7 @@ def test_the_live_view_shows_rounds_curves_and_who_was_refused_and_why(config_fi
     console.print(render_live_view([], 4, "star, median"))
     assert "round 0/4" in console.export_text()
     federation.train(3)
-    console.print(render_live_view([convert_report(vars(report)) for report in federation.history], 4, "star"))
+    console.print(render_live_view(convert_run(federation.history), 4, "star"))
     text = console.export_text()
     assert "round 3/4" in text
     assert "accuracy" in text

@@ -17,6 +17,7 @@ from byzflow.peers import loop_peer
 from byzflow.peers.links import Address
 from byzflow.peers.loop_peer import LoopContract, LoopPeer
 from byzflow.peers.module_state import State
+from byzflow.records.record import RoundRecord
 from byzflow.transport.link import Frame
 from byzflow.transport.quota import Budget
 from byzflow.transport.socket_link import SocketLink, allow_slow_frames
@@ -76,7 +77,7 @@ async def run_peers(count, f, seed):
         while peer.finished_mixes < MIXES and not peer.is_over:
             await asyncio.sleep(longest_epoch_s * draw.choice([0.1, 0.5, 1]))
             if received := await peer.exchange(STATE):
-                await peer.end_mix(received, STATE, {})
+                await peer.end_mix(received, STATE, RoundRecord(received.round, 0.0, ()))
                 mixes += 1
         await peer.finish(STATE)
         return mixes

@@ -8,6 +8,7 @@ import re
 import shutil
 import sys
 import warnings
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,7 @@ from byzflow.experiments import plan, report
 from byzflow.experiments.store import Result
 from byzflow.topology.advice import advise
 from byzflow.topology.topology import topology
-from byzflow_flower.audit import file as audit_file
+from tests.flower.audit_files import append_audit, read_audits
 
 INPUTS = Path(__file__).parents[1] / "data" / "inputs"
 
@@ -117,10 +118,10 @@ def test_own_data(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.parametrize("name", list_input_files("audits"))
 def test_an_audit_has_all_its_rounds(name: str, tmp_path: Path) -> None:
     shutil.copyfile(INPUTS / "audits" / name, tmp_path / name)
-    audits = audit_file.read_audits(tmp_path / name)
+    audits = read_audits(tmp_path / name)
     assert [audit.server_round for audit in audits] == [1, 2, 3]
-    audit_file.append_lines(prepare_audit_file(tmp_path / name), [audit_file.encode_audit(audits[-1])])
-    assert len(audit_file.read_audits(tmp_path / name)) == 4
+    append_audit(prepare_audit_file(tmp_path / name), replace(audits[-1], server_round=4))
+    assert len(read_audits(tmp_path / name)) == 4
 
 
 def test_latex_needs_no_package_for_foreign_letters() -> None:

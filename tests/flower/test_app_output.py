@@ -15,7 +15,7 @@ import byzflow
 from byzflow.experiments.run_page import render_run_page
 from byzflow.verdicts.files import RunFile
 from byzflow_flower import LocalGrid, Robust, RoundAudit, legacy
-from byzflow_flower.audit.file import read_audits
+from tests.flower.audit_files import read_audits
 from tests.flower.federation import (
     make_client,
     make_client_with_metrics,
@@ -156,7 +156,7 @@ def test_readers_can_follow_the_open_audit_through_two_runs(tmp_path):
             Robust(FedAvg(), audit_file=file).start(make_grid(3), make_initial_model(), 1, evaluate_fn=read_new_lines)
     assert [line["step"] for line in lines] == ["train", "evaluate"] * 2
     assert watched.read_new()
-    assert watched.evaluations["server"][1]["class 11"] == 1 / 3
+    assert watched.rounds[-1].basis["final_metrics"]["class 11"] == 1 / 3
 
 
 def test_final_metrics_may_exceed_the_spare_bytes(tmp_path):

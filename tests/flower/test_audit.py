@@ -14,8 +14,8 @@ from flwr.serverapp.strategy import FedAvg
 import byzflow
 from byzflow.errors import ByzflowError
 from byzflow_flower import AttackedGrid, Rejection, Robust, RoundAudit
-from byzflow_flower.audit import file as audit_file
 from byzflow_flower.audit.reputation import Reputation
+from tests.flower.audit_files import append_audit, read_audits, read_runs
 from tests.flower.faulty_clients import raise_connection_error, reply_with_far_model, reply_with_wrong_keys
 from tests.flower.federation import (
     CLIENTS,
@@ -237,13 +237,13 @@ def test_the_audit_file_round_trips(tmp_path: Path) -> None:
     run_strategy(
         robust, make_grid(hostile={0: make_client(raise_connection_error), 3: make_client(reply_with_wrong_keys)}), 3
     )
-    audits = audit_file.read_audits(path)
+    audits = read_audits(path)
     assert [audit for audit in audits if audit.step == "train"] == robust.audit
     assert [audit for audit in audits if audit.step == "evaluate"] == robust.evaluate_audit
-    assert len(audit_file.split_runs(audits)) == 1
+    assert len(read_runs(path)) == 1
     again = Robust(FedAvg(), "median", audit_file=path)
     run_strategy(again, make_grid(), 2)
-    first, second = audit_file.split_runs(audit_file.read_audits(path))
+    first, second = read_runs(path)
     assert len(first) == 6
     assert [audit for audit in second if audit.step == "train"] == again.audit
 
@@ -251,21 +251,21 @@ def test_the_audit_file_round_trips(tmp_path: Path) -> None:
 def test_a_line_that_a_crash_cut_off_is_left_out_and_other_damage_is_named(tmp_path: Path) -> None:
     path = tmp_path / "audit.jsonl"
     audit = RoundAudit(1, "median", {5: float("nan")}, distances={5: float("inf")})
-    audit_file.append_lines(path, [audit_file.encode_audit(audit)])
+    append_audit(path, audit)
     whole = path.read_text()
     path.write_text(whole + whole[:20])
-    (stored_audit,) = audit_file.read_audits(path)
+    (stored_audit,) = read_audits(path)
     assert np.isnan(stored_audit.weights[5])
     for damage in ("{}\n", "[1]\n", "nonsense\n", '{"round": "x"}\n', "[" * 100_000 + "\n"):
         path.write_text(whole + damage)
-        with pytest.raises(ByzflowError, match=r"line 2 .*not a valid"):
-            audit_file.read_audits(path)
-    for data, expected_text in ((b"", "holds no round"), (b"\xff\n", "line 1: is not UTF-8")):
+        with pytest.raises(ByzflowError, match=r"line 2 is malformed"):
+            read_audits(path)
+    for data, expected_text in ((b"", "is empty"), (b"\xff\n", "line 1: is not UTF-8")):
         path.write_bytes(data)
         with pytest.raises(ByzflowError, match=expected_text):
-            audit_file.read_audits(path)
+            read_audits(path)
     with pytest.raises(ByzflowError, match="cannot be read"):
-        audit_file.read_audits(tmp_path / "nothing")
+        read_audits(tmp_path / "nothing")
 
 
 def test_a_file_that_cannot_be_written_is_an_error_before_the_run(tmp_path: Path) -> None:

@@ -12,8 +12,8 @@ from flwr.serverapp.strategy import FedAvg
 
 from byzflow.errors import ByzflowError
 from byzflow_flower import Rejection, Robust, RoundAudit
-from byzflow_flower.audit import file as audit_file
 from byzflow_flower.cli.audit import command
+from tests.flower.audit_files import append_audit
 from tests.flower.faulty_clients import reply_with_far_model, reply_with_wrong_keys
 from tests.flower.federation import make_client, make_grid, run_strategy
 from tests.flower.unreliable_grids import GridWithLostReplies
@@ -80,17 +80,10 @@ def test_many_nodes_and_rounds_without_figures_are_shown(tmp_path: Path) -> None
     path = tmp_path / "audit.jsonl"
     for number in range(1, 80):
         weights = {2**63 + node: 1 / 300 for node in range(300)}
-        audit_file.append_lines(
-            path,
-            [
-                audit_file.encode_audit(
-                    RoundAudit(number, "sign_majority", weights, (Rejection(5, "[red]x[/]", False),), "few")
-                )
-            ],
-        )
+        append_audit(path, RoundAudit(number, "sign_majority", weights, (Rejection(5, "[red]x[/]", False),), "few"))
     assert re.search(r"round 79:.*kept, few", invoke_audit(path, "--plot", tmp_path / "a.png").output)
     assert "[red]x[/]" in invoke_audit(path).output
-    audit_file.append_lines(path, [audit_file.encode_audit(RoundAudit(1, "mean", {}))])
+    append_audit(path, RoundAudit(1, "mean", {}))
     with pytest.raises(ByzflowError, match="names no node"):
         invoke_audit(path)
 

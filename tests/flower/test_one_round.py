@@ -22,13 +22,13 @@ from byzflow.errors import RowsError
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.parameters import faults
 from byzflow.peers.network.messages import Heard
+from byzflow.records import tables
 from byzflow.testing import check_operator
-from byzflow.verdicts import tables
 from byzflow.verdicts.files import RunFile
 from byzflow_flower import LocalGrid, Robust
 from byzflow_flower.arrays.npy import encode_array, read_numeric
 from byzflow_flower.audit import reputation
-from byzflow_flower.audit.file import read_audits
+from tests.flower.audit_files import read_audits
 
 NODES = range(10, 19)
 TARGET = np.linspace(-1, 1, 300)

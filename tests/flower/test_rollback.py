@@ -20,9 +20,9 @@ import byzflow
 from byzflow.aggregation.kept_checkpoints import list_kept_rounds, select_outdated_rounds
 from byzflow.errors import ArgumentError, SpecError, TooFewClients
 from byzflow_flower import LocalGrid, Robust, RoundAudit
-from byzflow_flower.audit.file import append_lines, encode_audit, read_audits
 from byzflow_flower.robust import stored_metrics
 from tests.flower import comparison
+from tests.flower.audit_files import append_audit
 from tests.flower.commands import invoke_cli
 from tests.flower.faulty_clients import make_grid_attacked_from_round_10
 from tests.flower.federation import (
@@ -99,7 +99,7 @@ def test_the_commands_of_the_verdict_give_the_model_of_a_run_that_lost_the_node(
     assert (verdict.first_round, verdict.suspects, list(verdict.training)) == (1, [], ["recovered"])
     assert f"rounds {int(kept) + 1} to 16. Excluded: Leeds in rounds" in verdict.training["recovered"]
     assert "abandoned" in invoke_cli("audit", audit).output
-    assert len(read_audits(audit)) == 32 - int(kept)
+    assert len(audit.read_text().splitlines()) == 32 - int(kept)
     assert invoke_cli("rewind", new, "--round", 0).exit_code == 0  # the new folder has the earlier rounds too
 
 
@@ -338,7 +338,7 @@ def test_watch_tells_a_silent_server_from_a_slow_round(tmp_path, monkeypatch):
         audit = tmp_path / f"{minutes_ago[0]}.jsonl"
         for number, minutes in enumerate(minutes_ago, 1):
             time = (datetime.now(UTC) - timedelta(minutes=minutes)).isoformat()
-            append_lines(audit, [encode_audit(RoundAudit(number, "mean", {1: 1.0}, time=time))])
+            append_audit(audit, RoundAudit(number, "mean", {1: 1.0}, time=time))
         monkeypatch.setattr("byzflow.cli.watch.time", Mock(sleep=Mock(side_effect=[None, KeyboardInterrupt])))
         return invoke_cli("watch", audit).output
 

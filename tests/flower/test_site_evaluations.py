@@ -14,7 +14,7 @@ from byzflow.verdicts.rounds import FLOWER, Round
 from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow.verdicts.verdict import judge_rounds
 from byzflow_flower import Robust, mods
-from byzflow_flower.audit.file import read_audits
+from tests.flower.audit_files import read_audits
 from tests.flower.federation import make_client, make_grid, run_strategy, to_numpy
 
 

@@ -15,8 +15,8 @@ from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, Result
 
 from byzflow.errors import FederationError
 from byzflow_flower import AttackedGrid, Robust
-from byzflow_flower.audit.file import read_audits
 from byzflow_flower.robust import stored_metrics
+from tests.flower.audit_files import read_audits
 from tests.flower.federation import (
     BATCH_NORM,
     make_client,

@@ -26,12 +26,12 @@ from torch.utils.data import DataLoader
 
 from benchmarks.lightning import small_gpt
 from benchmarks.lightning.rank_watch import draw_noise, flip_exponent_bits
-from byzflow.common.fault_file import read_faults
 from byzflow.errors import NotEnoughSenders, SpecError
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
 from byzflow_lightning.reducer import reducer_rule
 from byzflow_lightning.reducer.faults.reduction_monitor import MIN_CUTS, RARE_SAMPLES_RULE
 from byzflow_lightning.reducer.gathers import all_gather_rows
+from tests.core.fault_files import read_faults
 from tests.lightning import sharded
 from tests.lightning.ddp_scenarios import capture_log_lines
 from tests.lightning.rank_training import fit_on_ranks, get_rank, get_world_size
@@ -111,7 +111,7 @@ def fit_with_late_nan_hook():
 
 
 def list_faults(path):
-    return msgspec.to_builtins(read_faults(path)[0]) if get_rank() == 0 and path.exists() else []
+    return msgspec.to_builtins(read_faults(path)) if get_rank() == 0 and path.exists() else []
 
 
 def choose_step_count(fault):

@@ -26,9 +26,9 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from byzflow import make_verdict
-from byzflow.common.fault_file import read_faults
 from byzflow_lightning import AttackedDDP, RankWatch, RobustDDP, RobustDDPStrategy
 from byzflow_lightning.ddp.stalls import judge
+from tests.core.fault_files import read_faults
 from tests.lightning.ranks import make_environment, prepare_forks
 from tests.preloaded import LIGHTNING, preloaded_python
 
@@ -230,7 +230,7 @@ class Outcome:
 
     def list_lost_ranks(self, ignored=()):
         """Return the ranks with any fault, except for those of the ignored kinds."""
-        faults = [fault for file in self.folder.rglob("faults.jsonl") for fault in read_faults(file)[0]]
+        faults = [fault for file in self.folder.rglob("faults.jsonl") for fault in read_faults(file)]
         return sorted({fault.rank for fault in faults if fault.kind not in ignored})
 
     def read_verdict(self):

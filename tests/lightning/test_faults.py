@@ -14,7 +14,6 @@ import torch.distributed as dist
 from torch import nn
 
 from benchmarks.lightning import rank_watch as benchmark
-from byzflow.common.fault_file import read_faults
 from byzflow.errors import SpecError
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
 from byzflow_lightning.reducer.faults import fault_log
@@ -22,6 +21,7 @@ from byzflow_lightning.reducer.faults.rank_statistics import RankStatistics
 from byzflow_lightning.reducer.faults.reduction_monitor import RARE_SAMPLES_RULE
 from byzflow_lightning.reducer.faults.step_counter import StepCounter
 from byzflow_lightning.reducer.replicas import replica_check
+from tests.core.fault_files import read_faults
 from tests.lightning import faults as scenarios
 from tests.lightning.conftest import run_ranks
 from tests.lightning.shared_ranks import run_scenario_once
@@ -97,7 +97,7 @@ def test_the_first_rank_quotes_the_error_of_another_and_the_training_continues()
 def test_an_error_that_ends_the_run_stays_in_the_file(tmp_path, host):
     with pytest.raises(AssertionError, match="bad batch"):
         run_ranks(tmp_path, 4, "tests.lightning.faults", "unused", host)
-    (fault,), _ = read_faults(tmp_path / "faults.jsonl")
+    (fault,) = read_faults(tmp_path / "faults.jsonl")
     assert (fault.rank, fault.step, fault.kind) == (3, FIRST_FAULTY_STEP, "error")
 
 
@@ -177,7 +177,7 @@ def test_repeats_back_off_and_a_later_fault_is_reported_at_once(attached_fault_l
     for step in (*range(20), 19, 5000):
         attached_fault_log.step = step
         attached_fault_log.report(0, "NaN", "evidence", "advice")
-    faults, _ = read_faults(attached_fault_log.file)
+    faults = read_faults(attached_fault_log.file)
     assert [(fault.step, fault.count) for fault in faults] == [(0, 1), (1, 2), (3, 4), (7, 8), (15, 16), (5000, 21)]
     assert faults[0].host == "a b?" + 60 * "c"
 

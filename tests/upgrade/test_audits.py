@@ -7,9 +7,11 @@ from dataclasses import asdict
 import pytest
 
 import byzflow
+from byzflow.records.record import RoundRecord
+from byzflow.verdicts.conversion import convert_record
 from byzflow.verdicts.files import RunFile
 from byzflow.verdicts.participants import FILTER, SIZE, Entry
-from byzflow.verdicts.rounds import Round, convert_report
+from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import judge_rounds
 from tests.released.releases import FOLDER
 
@@ -41,9 +43,9 @@ def test_a_wrong_loss_in_a_round_without_a_basis_accuses_nobody():
 
 @pytest.mark.parametrize(("weight", "f", "is_idle"), [(0.0, 2, True), (0.1, 2, False), (0.0, 1, False)])
 def test_the_weights_show_an_idle_round_of_version_0_8(weight, f, is_idle):
-    report = {"round": 0, "connected": [1, 2], "weights": {"1": 0.0, "2": weight}, "basis": {"f": f}}
-    assert convert_report(report).is_idle == is_idle
-    assert report["basis"] == {"f": f}
+    report = RoundRecord(0, 0.0, (1, 2), weights={"1": 0.0, "2": weight}, basis={"f": f})
+    assert convert_record(report).is_idle == is_idle
+    assert report.basis == {"f": f}
 
 
 def test_the_reasons_show_whom_a_filter_of_version_0_12_has_dropped():

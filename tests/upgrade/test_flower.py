@@ -13,10 +13,10 @@ from flwr.serverapp.strategy import FedAvg
 import byzflow.upgrade
 from byzflow.aggregation.state import ByNode, load_state, save_state
 from byzflow_flower import Rejection, Robust
-from byzflow_flower.audit.file import read_audits
 from byzflow_flower.audit.reputation import Reputation
 from byzflow_flower.gossip.client import STORED_STATE, _load_state
 from byzflow_flower.robust.strategy import get_run
+from tests.flower.audit_files import read_audits
 from tests.flower.federation import make_grid, measure_target_distance, run_strategy
 from tests.released.releases import FOLDER, RELEASES, import_program
 

@@ -161,6 +161,21 @@ def test_each_file_of_a_release_has_a_page(path):
     assert file.judge() == byzflow.make_verdict(path)
 
 
+@pytest.mark.parametrize("copies", [1, 2])
+@pytest.mark.parametrize("name", ["7c9663f/flower/audit.jsonl", "0.15.0/meanings/stored_validation/flower.jsonl"])
+def test_audit_and_report_agree_about_a_file(tmp_path, name, copies):
+    """The first file holds two runs. In the second, only the evaluations show that a node is unusual."""
+    path = tmp_path / "audit.jsonl"
+    path.write_bytes(copies * (RELEASED / name).read_bytes())
+    audit = json.loads(invoke_cli("audit", path, "--json").stdout)
+    report = json.loads(invoke_cli("report", path, "--format", "json").stdout)
+    assert audit["verdict"] == report
+    kinds = {finding["participant"]: finding["kind"] for finding in reversed(report["findings"])}
+    assert {
+        node["name"] or f"node {node['node']}": node["finding"] for node in audit["nodes"] if node["finding"]
+    } == kinds
+
+
 def test_a_rank_that_a_restart_moved_is_named_on_each_host(tmp_path):
     fault = json.loads((RELEASED / "0.2.0" / "lightning" / "faults.jsonl").read_text().splitlines()[0])
     lines = [json.dumps(fault | {"host": host, "step": step}) for host, step in (("north", 5), ("south", 90))]

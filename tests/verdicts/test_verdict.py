@@ -11,8 +11,10 @@ from hypothesis import strategies as st
 import byzflow
 from byzflow.errors import ArgumentError
 from byzflow.experiments.verdict_page import render_verdict
+from byzflow.records.record import RoundRecord
+from byzflow.verdicts.conversion import convert_record
 from byzflow.verdicts.round_log import RoundLog
-from byzflow.verdicts.rounds import Round, convert_report, find_low_shares
+from byzflow.verdicts.rounds import Round, find_low_shares
 from byzflow.verdicts.verdict import judge_rounds, needs_attention
 
 NAMES = ("north", "south", "east")
@@ -76,8 +78,8 @@ def test_a_node_of_a_graph_is_judged_by_its_neighbours_in_the_rounds_that_it_sen
     equal, ignored = dict.fromkeys("012", 1 / 3), {"0": 0.5, "1": 0.5, "2": 0.0}
 
     def find_low_share_nodes(*graphs):
-        reports = [{"round": k, "connected": [0, 1, 2], "moved": moved} for k, moved in enumerate(graphs)]
-        return list(find_low_shares([convert_report(report) for report in reports]))
+        reports = [RoundRecord(k, 0.0, (0, 1, 2), moved=moved) for k, moved in enumerate(graphs)]
+        return list(find_low_shares([convert_record(report) for report in reports]))
 
     away = {"0": {"0": 0.9, "1": 0.1}, "1": {"0": 0.1, "1": 0.9}}
     assert find_low_share_nodes(dict.fromkeys("012", equal), *[away] * 9) == []
@@ -190,14 +192,14 @@ def make_site_metrics(accuracy, samples=100):
         (make_site_metrics(0.9), {"samples": 100, "r2": -3.0}, ["east"]),
         (make_site_metrics(0.9), make_site_metrics(0.5), []),  # as with a rare class
         (make_site_metrics(0.9), make_site_metrics(0.13, samples=8), []),
-        (make_site_metrics(0.9), make_site_metrics(None), []),
+        (make_site_metrics(0.9), make_site_metrics(math.nan), []),
         (make_site_metrics(0.13), make_site_metrics(0.13), []),
     ],
 )
 def test_a_site_is_named_where_the_model_is_worse_than_a_constant(south, east, participants):
     sites = {"0": make_site_metrics(0.9), "1": south, "2": east}
-    report = {"round": 0, "connected": [0, 1, 2], "names": dict(enumerate(NAMES)), "sites": sites, "solver": "running"}
-    verdict = judge_rounds([convert_report(report)])
+    report = RoundRecord(0, 0.0, (0, 1, 2), names=dict(enumerate(NAMES)), sites=sites, solver="running")
+    verdict = judge_rounds([convert_record(report)])
     assert [finding.participant for finding in verdict.findings if finding.kind == "served badly"] == participants
     assert ("check the labels" in verdict.advice) == bool(participants)
 

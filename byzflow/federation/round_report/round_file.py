@@ -19,7 +19,7 @@ from byzflow.common.output_files import check_kind, copy_mode, cut_file
 from byzflow.errors import SpecError
 from byzflow.federation.round_report.record import RoundReport
 from byzflow.peers.links import TRAFFIC
-from byzflow.verdicts.tables import WHOLE_LINE
+from byzflow.records.tables import WHOLE_LINE
 
 log = getLogger("byzflow")
 MAX_COLUMNS = 2000

@@ -10,15 +10,16 @@ from logging import INFO, WARNING, getLogger
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
+from byzflow.records.reader import Runs
 from byzflow.verdicts import costs
+from byzflow.verdicts.conversion import convert_record, convert_run
 from byzflow.verdicts.participants import collect_claims
 from byzflow.verdicts.protection import list_new_failures
 from byzflow.verdicts.recovery import describe_unmatched_exclusions
 from byzflow.verdicts.round_log import LoggedFindings, describe_changes
 from byzflow.verdicts.rounds import SILENCES, name_node
-from byzflow_flower.audit.file import split_runs
 from byzflow_flower.audit.names import insert_names
-from byzflow_flower.audit.round_audit import CLIENT_ERROR, NO_REPLY, Rejection, RoundAudit, convert_audit, convert_run
+from byzflow_flower.audit.round_audit import CLIENT_ERROR, NO_REPLY, Rejection, RoundAudit
 
 logger = getLogger("flwr")  # Flower's own
 MAX_SHOWN_NODES = 5
@@ -85,7 +86,7 @@ class ChangeLog(LoggedFindings):
         checks_costs = len(audits) >= FIRST_COST_CHECK and len(audits).bit_count() == 1
         if not checks_weights and not checks_costs:
             return
-        rounds = convert_run(split_runs(audits)[-1])
+        rounds = convert_run(Runs(audits)[-1])
         lines = list(map(sanitize_line, self._list_new_ignored(rounds))) if checks_weights else []
         if checks_costs:
             lines += costs.list_new_costs(rounds, self._failures)
@@ -110,7 +111,7 @@ def _list_node_changes(before: RoundAudit, audit: RoundAudit) -> list[str]:
     earlier = {name_node(node): evidence for node, evidence in (before.suspects or {}).items()}
     suspects = {name_node(node): evidence for node, evidence in (audit.suspects or {}).items()}
     if suspects.keys() - earlier.keys():
-        claims = collect_claims([convert_audit(audit)])
+        claims = collect_claims([convert_record(audit)])
         for name in suspects.keys() & claims.keys():
             suspects[name] += f". Self-reported: {claims[name]}"
     lines = describe_changes(earlier, suspects, set(map(name_node, audit.departed)))
@@ -131,7 +132,7 @@ def _is_silence(rejection: Rejection) -> bool:
 def _describe_missing_clients(audit: RoundAudit) -> str:
     """Return a warning that names the missing clients, the effect on the step, and the remedy for their cause."""
     missing = [entry.node_id for entry in audit.rejected if _is_silence(entry)]
-    round = convert_audit(audit)
+    round = convert_record(audit)
     text = costs.describe_shortage(round)
     if len(audit.rejected) > audit.votes:
         text += f" The rest of these {len(audit.rejected)} clients are omitted."

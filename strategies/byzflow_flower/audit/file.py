@@ -1,48 +1,26 @@
-"""The audit as JSON lines, one per round: written during the run, read by `byzflow audit`.
-
-Importing this file imports neither flwr nor torch.
-"""
+"""The audit as JSON lines, one per round, as a run writes and resumes it."""
 
 from __future__ import annotations
 
 import json
 import math
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
-from byzflow.common import formats, text_files
-from byzflow.common.output_files import append_bytes, cut_file, is_complete_line, is_torn_line
-from byzflow.errors import ByzflowError
-from byzflow.verdicts.tables import Record, SharedTable, restore_line, share_tables, shorten_line
-from byzflow_flower.audit.reputation import update_scores
-from byzflow_flower.audit.round_audit import RoundAudit
+from byzflow.common.output_files import append_bytes, cut_file
+from byzflow.records.round_audit import RoundAudit, list_participants
+from byzflow.records.tables import Line, shorten_line
+from byzflow.records.writer import append_lines
 
 SPARE_BYTES = 2048  # for the final model's loss and its dozen metrics
-MAX_FILE_BYTES = 2**31
 
 
 def drop_unchanged_suspicion(audit: RoundAudit) -> RoundAudit:
-    """Return the audit without the suspicion of absent nodes, which an earlier line has. `read_audits` restores it."""
-    present = _list_present(audit)
+    """Return the audit without the suspicion of absent nodes, which an earlier line has."""
+    present = sorted(list_participants(audit))
     return replace(audit, suspicion={node: audit.suspicion[node] for node in present if node in audit.suspicion})
-
-
-def share_audit(before: RoundAudit | None, audit: RoundAudit) -> RoundAudit:
-    """Return a round of training whose tables share their memory with the one before, if the run has many nodes."""
-    if before is None or not isinstance(audit.suspicion, SharedTable):
-        return audit
-    tables: dict[str, Any] = share_tables(vars(before), vars(audit))
-    return replace(audit, **tables)
-
-
-def _list_present(audit: RoundAudit) -> list[int]:
-    return sorted({*audit.weights, *audit.distances, *(rejection.node_id for rejection in audit.rejected)})
 
 
 def encode_audit(audit: RoundAudit, before: RoundAudit | None = None, is_final: bool = False) -> bytes:
@@ -51,14 +29,9 @@ def encode_audit(audit: RoundAudit, before: RoundAudit | None = None, is_final: 
     A final line ends in spaces, so that `replace_basis` moves no byte that a reader of the open file has passed.
     """
     last_line = {} if before is None else drop_unchanged_suspicion(before).as_dict()
-    line = shorten_line(last_line, audit.as_dict(), list(map(str, _list_present(audit))))
+    line = shorten_line(last_line, audit.as_dict(), list(map(str, list_participants(audit))))
     data = _encode_line(line)
     return _encode_line(line, len(data) + SPARE_BYTES) if is_final else data
-
-
-def append_lines(path: Path, lines: Sequence[bytes]) -> None:
-    with path.open("ab", buffering=0) as file:
-        append_bytes(file, b"".join(lines))
 
 
 def restore_file(path: Path, saved: Sequence[bytes], is_rewound: bool) -> bytes:
@@ -103,77 +76,5 @@ def replace_basis(path: Path, line: bytes, basis: Mapping[str, Any]) -> None:
                 append_bytes(file, _encode_line(record | {"basis": basis}, len(line)) + later)
 
 
-def _encode_line(record: Record, min_bytes: int = 0) -> bytes:
+def _encode_line(record: Line, min_bytes: int = 0) -> bytes:
     return json.dumps(record, allow_nan=False).encode().ljust(min_bytes - 1) + b"\n"
-
-
-def read_audits(path: str | Path) -> list[RoundAudit]:
-    """Return all rounds of the file, in order.
-
-    A last line that a crash has cut off is ignored. Raises ByzflowError, with the line, for an invalid file.
-    """
-    *lines, last = text_files.read_file_text(path, MAX_FILE_BYTES).split("\n")
-    if is_complete_line(last):
-        lines.append(last)
-    audits = parse_audits(lines, path)
-    if not audits:
-        raise ByzflowError(f"{path} holds no round of an audit")
-    return audits
-
-
-def parse_audits(lines: Sequence[str], path: object) -> list[RoundAudit]:
-    """Return the rounds in these lines of a file. Raises ByzflowError."""
-    audits = []
-    before: RoundAudit | None = None
-    last_line: Record = {}
-    for number, (previous, line) in enumerate(pairwise(["", *lines]), 1):
-        if not line.strip():
-            continue
-        if is_torn_line(line, previous):
-            warnings.warn(f"{path}, line {number} is skipped, because its rewrite stopped midway", stacklevel=3)
-            continue
-        formats.check_line_version(f"{path}, line {number}", line, formats.AUDIT)
-        try:
-            record = restore_line(last_line, json.loads(line))
-            audit = RoundAudit.of_dict(record)
-        except (KeyError, TypeError, ValueError, AttributeError, msgspec.ValidationError, RecursionError):
-            raise ByzflowError(f"{path}, line {number} is not a valid audit round, as audit_file= writes") from None
-        if audit.step == "train":
-            last_line = record
-            audit = before = _restore_suspicion(before, audit)
-        audits.append(audit)
-    return audits
-
-
-def _restore_suspicion(before: RoundAudit | None, audit: RoundAudit) -> RoundAudit:
-    """Return a round of training with the suspicion of every node of its run so far."""
-    earlier: Mapping[int, float] = {}
-    if before is not None and before.server_round < audit.server_round:
-        earlier = before.suspicion
-    return share_audit(before, replace(audit, suspicion=update_scores(earlier, audit.suspicion)))
-
-
-def split_runs(audits: Sequence[RoundAudit]) -> list[list[RoundAudit]]:
-    """Return the rounds of each run, as `byzflow report` reads them. A round that a restart repeats counts once.
-
-    A new run begins with the first round of the one before, or earlier. After a rollback, it shares the earlier rounds.
-    """
-    runs: list[list[RoundAudit]] = []
-    first = last = 0  # the rounds of training of the latest run
-    for audit in audits:
-        number = audit.server_round
-        is_training = audit.step == "train"
-        if not runs or (is_training and number <= first):
-            runs.append([])
-            first = 0
-        elif is_training and audit.abandoned and number <= last:
-            runs.append(list(runs[-1]))
-        if is_training:
-            first, last = first or number, number
-        elif number < last:  # a rollback evaluates its round again
-            continue
-        run = runs[-1]
-        while run and run[-1].server_round >= number and (is_training or run[-1].step != "train"):
-            run.pop()
-        run.append(audit)
-    return runs

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from numbers import Integral
 from typing import Any
 
+from byzflow.common.name_lists import NODE_IN_TEXT
+from byzflow.common.name_lists import insert_names as insert_names
 from byzflow.errors import ArgumentError, SpecError
 
 MAX_NAME_CHARS = 60
-NODE_IN_TEXT = re.compile(r"\bnode[ -]([0-9]+)\b")
 
 
 def _maps_ids_to_texts(names: Any) -> bool:
@@ -53,10 +53,3 @@ def add_registered_names(names: dict[int, str], grid: Any) -> None:
 
 def _is_printable(name: str) -> bool:
     return bool(name.strip()) and name.isprintable() and len(name) <= MAX_NAME_CHARS
-
-
-def insert_names(text: str, names: Mapping[int, str]) -> str:
-    """Return a line of the log with a name in place of each "node ID" that has one."""
-    if not names:
-        return text
-    return NODE_IN_TEXT.sub(lambda match: names.get(int(match[1][:30]), match[0]), text)

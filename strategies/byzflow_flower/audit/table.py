@@ -9,10 +9,11 @@ from pathlib import Path
 from statistics import fmean, median_low
 from typing import Any
 
+from byzflow.records.round_audit import RoundAudit, list_participants
 from byzflow.verdicts.identities import join_reported_ids
-from byzflow.verdicts.rounds import apply_latest_names, name_node
-from byzflow.verdicts.verdict import SUSPECT, UNUSUAL, judge_rounds
-from byzflow_flower.audit.round_audit import RoundAudit, convert_audit
+from byzflow.verdicts.participants import SERVED_BADLY
+from byzflow.verdicts.rounds import Round, name_node
+from byzflow.verdicts.verdict import SUSPECT, UNUSUAL, Verdict
 
 MALFORMED = "it sent malformed replies"
 
@@ -43,14 +44,11 @@ class NodeAudit:
     """Why it is ignored after the last round, if `excluded`."""
 
 
-def join_nodes(audits: Sequence[RoundAudit]) -> list[RoundAudit]:
-    """Return the rounds of training with the latest id of each site that the verdict counts once."""
-    rounds = [convert_audit(audit) for audit in audits]
+def join_nodes(audits: Sequence[RoundAudit], rounds: Sequence[Round]) -> list[RoundAudit]:
+    """Return the audits of these rounds with the latest id of each site that the verdict counts once."""
     sites = {}
-    for audit, round, joined in zip(audits, rounds, join_reported_ids(apply_latest_names(rounds)), strict=True):
-        labels = dict(zip(round.participants, joined.participants, strict=True))
-        for node in *audit.weights, *audit.distances, *(rejection.node_id for rejection in audit.rejected):
-            sites[node] = labels[name_node(node, audit.names.get(node))]
+    for audit, joined in zip(audits, join_reported_ids(rounds), strict=True):
+        sites |= dict(zip(list_participants(audit), joined.participants, strict=False))
     latest = {site: node for node, site in sites.items()}
     changes = {node: latest[site] for node, site in sites.items() if latest[site] != node}
     return [_replace_ids(audit, changes) for audit in audits] if changes else list(audits)
@@ -70,10 +68,8 @@ def _replace_ids(audit: RoundAudit, changes: Mapping[int, int]) -> RoundAudit:
     )
 
 
-def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
+def summarize_nodes(rounds: Sequence[RoundAudit], verdict: Verdict) -> list[NodeAudit]:
     """Return all nodes of a run, the suspect and the unusual ones first, and then by their suspicion."""
-    verdict = judge_rounds([convert_audit(audit) for audit in rounds])
-    rounds = join_nodes(rounds)
     shares: dict[int, list[float]] = {}
     ratios: dict[int, list[float]] = {}
     rejections: dict[int, list[tuple[bool, str]]] = {}
@@ -88,15 +84,16 @@ def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
         for rejection in audit.rejected:
             rejections.setdefault(rejection.node_id, []).append((rejection.malformed, rejection.reason))
     last = rounds[-1]
+    suspicion = {node: score for audit in rounds for node, score in audit.suspicion.items()}  # lines omit the absent
     names = {node: name for audit in rounds for node, name in audit.names.items()}
     kinds = {finding.participant: finding.kind for finding in reversed(verdict.findings)}
     exclusions = {node: "it is in exclude_nodes" for node in last.set_aside if node not in last.unmatched_exclusions}
     exclusions |= {**last.exclusions, **dict.fromkeys(last.excluded, MALFORMED)}
-    nodes = counted.keys() | rejections.keys() | last.suspicion.keys() | exclusions.keys()
+    nodes = counted.keys() | rejections.keys() | suspicion.keys() | exclusions.keys()
     summaries = [
         NodeAudit(
             node=str(node),
-            suspicion=last.suspicion.get(node),
+            suspicion=suspicion.get(node),
             counted=counted.get(node, 0),
             share=fmean(shares[node]) if node in shares else None,
             distance=fmean(ratios[node]) if node in ratios else None,
@@ -111,7 +108,7 @@ def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
         for node in sorted(nodes)
     ]
     summaries.sort(key=lambda summary: -1.0 if summary.suspicion is None else summary.suspicion, reverse=True)
-    summaries.sort(key=lambda summary: (summary.finding != SUSPECT, summary.finding != UNUSUAL))
+    summaries.sort(key=lambda summary: (summary.finding != SUSPECT, summary.finding not in (UNUSUAL, SERVED_BADLY)))
     return summaries
 
 

@@ -15,6 +15,11 @@ from typing import Any
 
 from byzflow.common.output_files import prepare_audit_file
 from byzflow.errors import ByzflowError
+from byzflow.records.reader import RecordFile, Runs
+from byzflow.records.round_audit import list_participants
+from byzflow.records.tables import SharedTable, share_tables
+from byzflow.records.writer import append_lines
+from byzflow.verdicts.conversion import convert_record, convert_run
 from byzflow.verdicts.evaluations import Evaluation
 from byzflow.verdicts.rounds import name_node
 from byzflow.verdicts.suspect_history import SuspectHistory
@@ -22,7 +27,7 @@ from byzflow.verdicts.verdict import Verdict, judge_rounds, needs_attention
 from byzflow_flower.audit import file as audit_file
 from byzflow_flower.audit.change_log import ChangeLog
 from byzflow_flower.audit.reputation import Reputation, update_scores
-from byzflow_flower.audit.round_audit import RoundAudit, convert_audit, convert_run
+from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.audit.self_reports import compute_medians, select_reports
 
 log = getLogger("flwr").log  # Flower's own logger
@@ -112,7 +117,9 @@ class AuditTrail:
 
     def restore(self, lines: Sequence[bytes], checkpoint: Path) -> None:
         """Continue after the audits of a checkpoint, and let the file have each of them once."""
-        self.restored = audit_file.parse_audits([line.decode() for line in lines], checkpoint)
+        saved = RecordFile(checkpoint)
+        saved.add_lines(line.decode() for line in lines)
+        self.restored = [audit for run in saved.runs[-1:] for audit in run if isinstance(audit, RoundAudit)]
         if self._file is None or not lines:
             return
         try:
@@ -132,7 +139,7 @@ class AuditTrail:
 
     def judge_run(self) -> Verdict | None:
         """Return the verdict of the last run."""
-        runs = audit_file.split_runs([*self.restored, *self.training])
+        runs = Runs([*self.restored, *self.training])
         if not runs:
             return None
         rounds = convert_run([*runs[-1], *self.evaluation[self._earlier_evaluations :]])
@@ -178,9 +185,10 @@ class AuditTrail:
         before = self.training[-1] if self.training else None
         if before is not None and audit.server_round <= before.server_round:
             self._earlier_evaluations = len(self.evaluation)
-        self.training.append(audit_file.share_audit(before, audit))
+        has_many_nodes = isinstance(audit.suspicion, SharedTable)
+        self.training.append(share_tables(before, audit) if has_many_nodes else audit)
         if self.suspect_history is not None:
-            self.suspect_history.add_round(convert_audit(audit))
+            self.suspect_history.add_round(convert_record(audit))
         self._changes.log_replies(audit, asked, self.names)
         self._changes.log_training(before, audit, f, self.names)
         self._changes.log_costs(self.training)
@@ -230,7 +238,7 @@ class AuditTrail:
             log(WARNING, "the audit lacks the evaluation of the final model: %s", error)
 
     def _add_names_and_time(self, audit: RoundAudit) -> RoundAudit:
-        nodes = [*audit.weights, *audit.distances, *(rejection.node_id for rejection in audit.rejected)]
+        nodes = list_participants(audit)
         nodes += [*(audit.suspects or ()), *audit.unusual, *audit.excluded, *audit.set_aside, *audit.departed]
         nodes += [*audit.joined, *audit.exclusions, *(audit.trusted or ()), *audit.self_reported]
         names = {node: self.names[node] for node in nodes if node in self.names}
@@ -260,7 +268,7 @@ class AuditTrail:
         if self._file is not None:
             written, self._written_reputation = self._written_reputation, None  # after a failure, a line is whole
             with _warn_of_full_disk(number):
-                audit_file.append_lines(self._file, [line])
+                append_lines(self._file, [line])
                 self._written_reputation = written
 
 

@@ -37,34 +37,34 @@ def command(file: Path, number: int | None, plot: Path | None, as_json: bool) ->
     the evidence and the next step.
     """
     from byzflow.cli.fault_table import print_faults
-    from byzflow.common.fault_file import is_fault_file
+    from byzflow.records.round_audit import RoundAudit
+    from byzflow.verdicts.files import RunFile
+    from byzflow_flower.audit import table as audit_table
 
     if file.name == "faults.jsonl" and not os.path.lexists(file):
         raise ByzflowError(f"{file} was not found: check the path; a run without faults leaves no such file")
-    if is_fault_file(file):
+    run = RunFile(file)
+    run.read_all()
+    if run.faults:
         if number is not None or plot is not None:
             raise ByzflowError(f"{file} holds faults of ranks, and --run and --plot need a Flower run: remove them")
-        print_faults(file, as_json)
+        print_faults(run, as_json)
         return
-    from byzflow.verdicts.files import is_rounds_file
-    from byzflow.verdicts.verdict import judge_rounds
-    from byzflow_flower.audit import file as audit_file
-    from byzflow_flower.audit import table as audit_table
-    from byzflow_flower.audit.round_audit import convert_run
-
-    if is_rounds_file(file):
+    num_runs = len(run.runs)
+    if number is not None and not 1 <= number <= num_runs:
+        raise ByzflowError(f"{file} holds {num_runs} runs: --run must be 1 to {num_runs}, got {number}")
+    run.select_run((number or num_runs) - 1)
+    verdict = run.judge()
+    if verdict is None:
+        raise ByzflowError(f"{file} holds no round of training in this run")
+    rounds = [audit for audit in run.records if isinstance(audit, RoundAudit) and audit.step == "train"]
+    if len(rounds) < len(run.rounds):
         command = f"byzflow report {quote_argument(str(file))}"
         raise ByzflowError(
             f"{file} holds the rounds of a federation or a RobustServer, not a Flower audit: use {command}"
         )
-    runs = audit_file.split_runs(audit_file.read_audits(file))
-    if number is not None and not 1 <= number <= len(runs):
-        raise ByzflowError(f"{file} holds {len(runs)} runs: --run must be 1 to {len(runs)}, got {number}")
-    run = runs[(number or len(runs)) - 1]
-    rounds = [audit for audit in run if audit.step == "train"]
-    if not rounds:
-        raise ByzflowError(f"{file} holds no round of training in this run")
-    nodes = audit_table.summarize_nodes(rounds)
+    rounds = audit_table.join_nodes(rounds, run.rounds)
+    nodes = audit_table.summarize_nodes(rounds, verdict)
     if not nodes:
         raise ByzflowError(f"{file} names no node in this run")
     if plot is not None:
@@ -72,11 +72,10 @@ def command(file: Path, number: int | None, plot: Path | None, as_json: bool) ->
             raise ByzflowError(f"--plot {plot}: missing suffix for the format, such as {plot}.png")
         from byzflow_flower.audit.plot import save_audit_plot
 
-        save_audit_plot(audit_table.join_nodes(rounds), nodes, plot)
-    verdict = judge_rounds(convert_run(run))
+        save_audit_plot(rounds, nodes, plot)
     if as_json:
         summary = audit_table.summarize_run(rounds, nodes) | {"verdict": verdict.as_dict()}
         click.echo(json.dumps(summary, indent=2, allow_nan=False))
     else:
-        audit_table.print_audit(rounds, nodes, len(runs), plot)
+        audit_table.print_audit(rounds, nodes, num_runs, plot)
         click.echo(verdict)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from byzflow.common.name_lists import join_names
 from byzflow.registry.plugins import AUTO
+from byzflow.verdicts.conversion import convert_run
 from byzflow.verdicts.rounds import MAX_NAMES, name_node
 from byzflow.verdicts.verdict import Verdict, judge_rounds
-from byzflow_flower.audit.round_audit import convert_run
 from byzflow_flower.cli.runs import ADAPTIVE_ATTACK, BEYOND_F_ATTACK, COVERT_ATTACK, Outcome, Plan
 from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.digits.task import VALIDATION_SAMPLES

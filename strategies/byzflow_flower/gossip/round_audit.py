@@ -14,10 +14,11 @@ from flwr.app import ArrayRecord, MetricRecord
 import byzflow
 from byzflow.engine.row_audit import measure_distances
 from byzflow.rows import Rows
+from byzflow.verdicts.conversion import convert_record
 from byzflow.verdicts.rounds import Round, name_node
 from byzflow_flower.arrays.buffers import compute_median_buffers
 from byzflow_flower.arrays.sent_model import SentModel
-from byzflow_flower.audit.round_audit import Rejection, RoundAudit, convert_audit
+from byzflow_flower.audit.round_audit import Rejection, RoundAudit
 from byzflow_flower.gossip.client import PeerModel
 from byzflow_flower.robust.checkpoint import Evaluate
 
@@ -74,7 +75,7 @@ def judge_gossip_round(
     findings = RoundAudit(
         audit.server_round, "", {}, audit.rejected, suspects=suspects if has_evidence else None, unusual=unusual
     )
-    return replace(convert_audit(findings), participants=list(map(name_node, neighbours)))
+    return replace(convert_record(findings), participants=list(map(name_node, neighbours)))
 
 
 def list_states(audit: GossipRound, round: Round) -> dict[tuple[str, str], str]:

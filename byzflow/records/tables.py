@@ -6,7 +6,8 @@ Otherwise each round would repeat the reasons against all absent members, in the
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any
+from dataclasses import replace
+from typing import Any, TypeVar
 
 TABLES = ("suspects", "unusual", "exclusions", "excluded", "names", "client_ids", "node_ids")
 """Their names in a line of an audit, in a `RoundAudit`, and in a `Round`."""
@@ -15,7 +16,8 @@ WHOLE_LINE, SHORTENED_LINE = 2, 3
 REMOVED = "removed"
 """The key of a shortened line, with the nodes that have left each table."""
 MAX_REPEATED_NODES = 50
-Record = Mapping[str, Any]
+Line = Mapping[str, Any]
+Fields = TypeVar("Fields", bound=Any)
 
 
 class SharedTable(Mapping[Any, Any]):
@@ -67,17 +69,17 @@ class SharedTable(Mapping[Any, Any]):
         return {node: value for node, value in table.items() if value is not None}
 
 
-def share_tables(before: Record, after: Record) -> dict[str, SharedTable]:
-    """Return the large tables of a round, in a form that shares their memory with the round before."""
+def share_tables(before: Fields | None, record: Fields) -> Fields:
+    """Return the record of a round with large tables that share their memory with those of the round before."""
     shared = {}
-    for name, table in _select_tables(after).items():
-        if len(table) > MAX_REPEATED_NODES:
-            earlier = before.get(name) or {}
+    for name, table in _select_tables(vars(record)).items():
+        if before is not None and len(table) > MAX_REPEATED_NODES:
+            earlier = getattr(before, name, None) or {}
             shared[name] = SharedTable(earlier, _find_changes(earlier, table))
-    return shared
+    return replace(record, **shared) if shared else record
 
 
-def shorten_line(before: Record, line: Record, present: Collection[Any]) -> dict[str, Any]:
+def shorten_line(before: Line, line: Line, present: Collection[Any]) -> dict[str, Any]:
     """Return a line of an audit with its format. If it names many absent nodes, it omits what `before` says of them."""
     tables = _select_tables(line)
     absent = set().union(*tables.values()).difference(present)
@@ -93,7 +95,7 @@ def shorten_line(before: Record, line: Record, present: Collection[Any]) -> dict
     return shortened
 
 
-def restore_line(before: Record, line: Record) -> Record:
+def restore_line(before: Line, line: Line) -> Line:
     """Return the whole line that `shorten_line` got, from their JSON. `before` is the last whole line of training."""
     restored = dict(line)
     for name, removed in restored.pop(REMOVED, {}).items():
@@ -104,7 +106,7 @@ def restore_line(before: Record, line: Record) -> Record:
     return restored
 
 
-def _select_tables(record: Record) -> dict[str, Mapping[Any, Any]]:
+def _select_tables(record: Line) -> dict[str, Mapping[Any, Any]]:
     return {name: record[name] for name in TABLES if isinstance(record.get(name), Mapping)}
 
 
