@@ -95,7 +95,7 @@ def guarantee(one: dict[str, Any]) -> str:
     if theory.kappa_upper is not None:
         said.append(
             f"With f = {F} of n = {N}, kappa is at most {theory.kappa_upper:.3g}; the best possible is "
-            f"{theory.kappa_lower:.3g}. [Kappa](../how_it_works.md#proven-bounds) bounds the error."
+            f"{theory.kappa_lower:.3g}. [Kappa](../start.md#proven-bounds) bounds the error."
         )
     note = theory.note[:1].upper() + theory.note[1:]
     return " ".join([*said, f"{note}." if note else ""]).strip() or "byzflow lists no proven bound."

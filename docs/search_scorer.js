@@ -19,7 +19,6 @@
     gossip: "serverless without central server topology ring graph neighbour consensus",
     gossip_reference: "topology adjacency mixing matrix scale asynchronous packet loss latency churn",
     gpu: "device nccl triton mps apple memory multiple support",
-    how_it_works: "overview concepts theory guarantee proof convergence breakdown point combine bucketing clipping straggler dropout",
     install: "pip pypi conda setup requirements dependencies python version",
     lightning: "distributed data parallel multiple gpu trainer callback strategy faulty hardware nan gradient allreduce sdc node",
     lightning_reference: "ddp mixed precision amp fp16 bf16 gradient accumulation hugging face deepspeed huggingface transformers torchrun checkpoint batchnorm",
@@ -34,7 +33,7 @@
     questions: "loss converge error debug connection keras jax wandb kubernetes mobile compression quantization seed deterministic diverge batchnorm batch norm normalization memory tensorboard",
     results: "ddp communication speed slow latency aggregation time memory usage scalability benchmark",
     sites: "hospital medical tabular deploy production tls encryption authentication",
-    start: "getting started quick tutorial first minimal example demo install",
+    start: "getting started quick tutorial first minimal example demo install overview concepts theory guarantee proof convergence breakdown point combine bucketing clipping straggler dropout",
     verdict: "identify suspect anomaly outlier reputation trust score audit log report dashboard",
     workers: "ray cluster remote worker scheduler dag multiprocessing threads timeout",
   };
