@@ -26,7 +26,7 @@
     models: "inference export evaluation logistic regression cnn resnet auc imbalanced",
     operators: "list available supported builtin model poisoning krum median trimmed bulyan clipping sign flipping alie",
     papers: "grid search tuning multiple seeds compare plot results confidence interval dirichlet replicate preset",
-    plugin_details: "custom attack register state",
+    api_extend: "plugin custom attack register state",
     plugins: "plugin add new implement extend register unit test",
     privacy: "opacus epsilon budget noise encryption homomorphic",
     python: "aggregate tensors gradients numpy state dict plain pytorch standalone without framework",
@@ -74,7 +74,7 @@
   const NAME_WEIGHT = 0.1; // breaks ties, as between flower and from_flower
   const SYNONYM_WEIGHT = 0.7;
   // The API, the generated pages and the repository's files rank below the guides.
-  const PAGE_WEIGHTS = { api: 0.7, api_extend: 0.6, "api/": 0.45, "commands/": 0.7, "operators/": 0.75, "repository/": 0.5 };
+  const PAGE_WEIGHTS = { api: 0.7, api_extend: 0.8, "api/": 0.45, "commands/": 0.7, "operators/": 0.75, "repository/": 0.5 };
   const MAX_PAGES = 20;
   const STOP_WORDS = new Set([...stopwords, "use", "using", "can", "byzflow", "should", "which"]);
 

@@ -22,7 +22,7 @@ from byzflow_flower import Robust
 from tests.federation.stub_nodes import FixedGradientNode
 from tests.flower import federation
 
-REFERENCE = (Path(__file__).parents[2] / "docs" / "plugin_details.md").read_text(encoding="utf-8")
+REFERENCE = (Path(__file__).parents[2] / "docs" / "api_extend.md").read_text(encoding="utf-8")
 EXTRAS_TABLE = REFERENCE.split("## Extra arguments")[1].split("\n#")[0]
 DECLARATIONS = re.findall(r"^\| `(\w+ = .*?)` \|", EXTRAS_TABLE, re.MULTILINE)
 UPDATES = torch.tensor([[torch.nan, 0], [1, 2], [3, 4], [5, 6]])
