@@ -3,9 +3,7 @@
 {
   // What people search for on each page, beyond its title.
   const KEYWORDS = {
-    aggregators_compared: "accuracy loss results comparison vs best baseline evaluation fedavg krum median trimmed false positive",
     api: "python arguments parameters class function signature exception",
-    backdoors: "trigger trojan targeted poisoning success rate",
     choose: "which should use defense best recommended default auto vs set parameter unknown minimum number many fraction percentage tolerate byzantine clients krum median",
     cli: "terminal flags options exit code slurm hpc",
     compatibility: "version release breaking changes deprecated stable old",
@@ -30,7 +28,7 @@
     privacy: "opacus epsilon budget noise encryption homomorphic",
     python: "aggregate tensors gradients numpy state dict plain pytorch standalone without framework",
     questions: "loss converge error debug connection keras jax wandb kubernetes mobile compression quantization seed deterministic diverge batchnorm batch norm normalization memory tensorboard",
-    results: "ddp communication speed slow latency aggregation time memory usage scalability benchmark",
+    results: "ddp communication speed slow latency aggregation time memory usage scalability benchmark accuracy loss results comparison vs best baseline evaluation fedavg krum median trimmed false positive trigger trojan targeted poisoning success rate",
     sites: "hospital medical tabular deploy production tls encryption authentication",
     start: "getting started quick tutorial first minimal example demo install overview concepts theory guarantee proof convergence breakdown point combine bucketing clipping straggler dropout",
     verdict: "identify suspect anomaly outlier reputation trust score audit log report dashboard",

@@ -28,11 +28,7 @@ from byzflow.benchmark.tables import format_table
 from byzflow.registry.auto import ADVISED
 
 RESULTS = ROOT / "benchmarks" / "results"
-PAGES = (
-    ROOT / "docs" / "aggregators_compared.md",
-    RESULTS / "tasks.md",
-    ROOT / "docs" / "backdoors.md",
-)
+PAGES = (ROOT / "docs" / "results.md", RESULTS / "tasks.md")
 PICTURE = ROOT / "docs" / "three_cases.png"
 TASKS = draw_tasks("all", drawn.KNOWN_SEED)
 BACKDOOR_TASKS = draw_tasks("backdoors", drawn.KNOWN_SEED)
