@@ -28,7 +28,7 @@ from byzflow.registry.catalogue import describe_operator, extract_summary, group
 from byzflow.registry.plugins import load_own_registry
 
 DOCS = Path(__file__).parent
-PAGES = ("operators", "configuration", "cli", "api", "api_extend", "validation")
+PAGES = ("operators", "configuration", "cli", "api", "api_extend")
 PART = re.compile(
     r"^(<!-- (operators|keys|commands|names|arguments|run-config)\b(.*?)-->\n).*?^(<!-- end -->)$",
     re.MULTILINE | re.DOTALL,
