@@ -301,6 +301,7 @@ class RoundRunner:
         first, latest, *_ = report_server_loss(self.operator, self.state)
         if first is not None and latest is not None and math.isfinite(first + latest):
             basis["first_loss"] = float(first)
+            basis["is_loss_of_sites"] = False  # a host with validators, or a peer, corrects it
             basis["loss"] = float(latest)
         if doubt:
             basis["doubt"] = doubt

@@ -91,7 +91,8 @@ def render_site_page(rounds: Sequence[Round], site: str) -> str:
     page = render_head(sanitize_line(f"Training report for {title}"))
     page += _render_findings(rounds, site)
     page += _render_shares(rounds, site)
-    if not any(round.basis.get("is_loss_of_sites") for round in rounds):
+    # A loss of unknown origin may be a validator's.
+    if not any(round.basis.get("is_loss_of_sites", "loss" in round.basis) for round in rounds):
         page += render_validation_loss(rounds)
     return f"{page}{_render_rounds(rounds, site, reported_id)}</html>\n"
 

@@ -92,6 +92,12 @@ def test_the_loss_of_a_validator_is_no_figure_for_another_site(tmp_path):
     assert "<h2>Validation loss" not in report(file, "--site", "node 4").stdout
 
 
+def test_a_loss_of_unknown_origin_is_no_figure_for_a_site():
+    rounds = [Round(1, ["Leeds", "Cork"], basis={"first_loss": 1.81, "loss": 1.81})]
+    assert "1.81" in render_validation_loss(rounds)
+    assert "1.81" not in render_site_page(rounds, "Leeds")
+
+
 def test_a_negative_validation_loss_is_drawn_in_its_range():
     rounds = [Round(1, basis={"loss": -0.2}), Round(2, basis={"loss": -0.4, "next_loss": -0.8})]
     figure = render_validation_loss(rounds)
