@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import shutil
 import warnings
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -22,7 +23,6 @@ from torch import Tensor
 from byzflow.common import formats
 from byzflow.common.numerics import view_as_bytes
 from byzflow.common.output_files import link_or_copy, replace_through, set_mode
-from byzflow.common.run_folder import open_scratch_folder
 from byzflow.common.system import sync_folder
 from byzflow.engine.extras import PerRow
 from byzflow.errors import ByzflowError, CheckpointError, NewerFormat, NotWritten, format_error
@@ -125,6 +125,23 @@ def write_tensors(path: Path, tensors: dict[str, Tensor], meta: dict[str, str], 
         if has_backup:
             backup.replace(get_previous_path(path))
     sync_folder(path.parent)
+
+
+def get_scratch_folder(file: Path) -> Path:
+    """Return the folder for all temporary files of a save. safetensors gives its own a random name."""
+    return file.with_name(f".{file.name}.saving")
+
+
+@contextmanager
+def open_scratch_folder(file: Path) -> Iterator[Path]:
+    """Make that folder, in place of the one of a killed process, and remove it afterwards. Raises OSError."""
+    folder = get_scratch_folder(file)
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    try:
+        yield folder
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def load_state(path: str | Path) -> dict[str, Any]:

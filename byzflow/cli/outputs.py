@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 
 def check_outputs(config: Config, resolve_own_path: Callable[[str], Path | None] = Path) -> None:
     """Raise SpecError if `metrics.file` or `model.file` names a file of the user, or the file of another key."""
+    from byzflow.checkpoints.run_folder import FEDERATION_FILE
     from byzflow.config.typed_file import prefix_errors
-    from byzflow.federation.runtime.checkpoint import FILE_NAME
 
     ledger, checkpoint = config.federation.ledger, config.federation.checkpoint
     used = [("data.name", config.data.name), ("federation.checkpoint", checkpoint), ("federation.ledger", ledger)]
     if checkpoint is not None:
-        used += [("federation.checkpoint", f"{checkpoint}/{FILE_NAME}")]
+        used += [("federation.checkpoint", f"{checkpoint}/{FEDERATION_FILE}")]
     if ledger is not None:
         used += [("federation.ledger", f"{ledger}/{node}.jsonl") for node in ("server", *range(config.nodes.count))]
     for key, name, kind in (

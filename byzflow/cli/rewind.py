@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from byzflow.verdicts.files import RunFile
     from byzflow.verdicts.suspect_history import SuspectHistory
 
-FLOWER_FILE, NODE_FILE = "flower.safetensors", "federation.safetensors"
-
 
 @click.command(name="rewind", short_help="Roll a server's run back to an earlier round.")
 @click.argument("folder", type=click.Path(path_type=Path))
@@ -32,12 +30,12 @@ def command(folder: Path, number: int | None, target: Path | None) -> None:
     FOLDER is the checkpoint of Robust in Flower, or of the server of `byzflow node`. The run needs keep_checkpoints.
     Stop the server first. Existing files are unchanged, and spent privacy budget is not restored.
     """
-    from byzflow.aggregation.kept_checkpoints import list_kept_rounds
+    from byzflow.checkpoints.run_folder import FEDERATION_FILE, FLOWER_FILE, list_kept_rounds
 
     if target is not None and number is None:
         raise ByzflowError(f"--to {target} needs the round to roll back to: add --round N")
     folder = Path(os.path.abspath(folder))
-    checkpoints = [folder / name for name in (FLOWER_FILE, NODE_FILE) if list_kept_rounds(folder / name)]
+    checkpoints = [folder / name for name in (FLOWER_FILE, FEDERATION_FILE) if list_kept_rounds(folder / name)]
     if not folder.is_dir():
         raise ByzflowError(f"the folder {folder} was not found: name the folder of the run's checkpoint")
     if not checkpoints:
@@ -53,8 +51,8 @@ def command(folder: Path, number: int | None, target: Path | None) -> None:
 
 
 def _read_notes(file: Path) -> Mapping[str, str]:
-    from byzflow.aggregation.kept_checkpoints import NOTES
     from byzflow.aggregation.state import as_checkpoint_error, read_state_file
+    from byzflow.checkpoints.run_folder import NOTES
 
     with as_checkpoint_error(file):
         notes = read_state_file(file).get(NOTES, {})
@@ -78,8 +76,8 @@ def _read_run(notes: Mapping[str, str], checkpoint: Path) -> RunFile | None:
 
 def _read_history(checkpoint: Path) -> SuspectHistory:
     """Return the suspects and exclusions in the newest readable checkpoint with notes."""
-    from byzflow.aggregation.kept_checkpoints import NOTES, list_kept_rounds, read_suspect_history
     from byzflow.aggregation.state import as_checkpoint_error, read_state_file
+    from byzflow.checkpoints.run_folder import NOTES, list_kept_rounds, read_suspect_history
     from byzflow.upgrade.checkpoints import rebuild_suspect_history
     from byzflow.verdicts.suspect_history import SuspectHistory
 
@@ -93,7 +91,7 @@ def _read_history(checkpoint: Path) -> SuspectHistory:
 
 
 def _print_rounds(checkpoint: Path) -> None:
-    from byzflow.aggregation.kept_checkpoints import list_kept_rounds
+    from byzflow.checkpoints.run_folder import FLOWER_FILE, list_kept_rounds
     from byzflow.verdicts.recovery import describe_rollback
     from byzflow.verdicts.rounds import FLOWER, NODE
     from byzflow.verdicts.suspect_history import find_common_clean_round
@@ -126,8 +124,9 @@ def _print_rounds(checkpoint: Path) -> None:
 
 
 def _roll_back(checkpoint: Path, number: int, target: Path | None) -> None:
-    from byzflow.aggregation.kept_checkpoints import has_privacy, list_kept_rounds, read_abandoned, rewind_run
     from byzflow.aggregation.state import load_state
+    from byzflow.checkpoints.rewind import has_privacy, rewind_run
+    from byzflow.checkpoints.run_folder import list_kept_rounds, read_abandoned
 
     kept = list_kept_rounds(checkpoint)
     source = checkpoint.parent
@@ -163,10 +162,11 @@ def _print_warnings(history: SuspectHistory, chosen: int) -> None:
 
 
 def _print_next_start(checkpoint: Path, excluded: list[str]) -> None:
+    from byzflow.checkpoints.run_folder import FEDERATION_FILE
     from byzflow.verdicts.recovery import format_exclusion
     from byzflow.verdicts.rounds import FLOWER, NODE
 
-    if checkpoint.name == NODE_FILE:
+    if checkpoint.name == FEDERATION_FILE:
         flags = "--resume --set " + quote_argument(f"federation.checkpoint={checkpoint.parent}")
         if excluded:
             flags += f" {format_exclusion(excluded, NODE)}"

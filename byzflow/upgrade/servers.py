@@ -28,7 +28,7 @@ def infer_has_trained(evidence: Mapping[str, Any]) -> bool:
 
 def infer_trained_more(other: Mapping[str, Any], own: Mapping[str, Any]) -> bool:
     """Compare two checkpoints of one run, of which one counts no discarded rounds, as those of 0.4."""
-    from byzflow.aggregation.kept_checkpoints import ABANDONED, NOTES
+    from byzflow.checkpoints.run_folder import ABANDONED, NOTES
 
     other_releases = _count_releases(other)
     if other_releases:
@@ -42,7 +42,7 @@ def infer_trained_more(other: Mapping[str, Any], own: Mapping[str, Any]) -> bool
 
 def _count_releases(saved: Mapping[str, Any]) -> int:
     """Return the number of noisy models that Flower's own accountant has counted; 0 with another one."""
-    from byzflow.aggregation.kept_checkpoints import ACCOUNTANT
+    from byzflow.checkpoints.run_folder import ACCOUNTANT
 
     compositions = json.loads(saved.get(ACCOUNTANT) or "{}").get("compositions", ())
     return sum(int(composition["count"]) for composition in compositions)

@@ -7,8 +7,10 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from byzflow.aggregation import kept_checkpoints, state
+from byzflow.aggregation import state
 from byzflow.aggregation.state import FORMAT, ByNode, encode_state, hash_tensors, load_state, save_state
+from byzflow.checkpoints import rewind
+from byzflow.checkpoints.run_folder import RunFolder
 from byzflow.errors import CheckpointError, NewerFormat
 
 
@@ -75,8 +77,8 @@ def test_another_file_is_no_checkpoint(meta, error, reason, tmp_path):
 def save_private_run(folder, rounds, model=0):
     checkpoint = folder / "run.safetensors"
     for number in range(rounds + 1):
-        save_state(checkpoint, {"rounds": number, "discarded_rounds": 0, "accountant": json.dumps({}), "model": model})
-        kept_checkpoints.keep_checkpoint(checkpoint, number)
+        state = {"rounds": number, "discarded_rounds": 0, "accountant": json.dumps({}), "model": model}
+        RunFolder(checkpoint, pytest.fail, keeps_rounds=True).save(state)
     return checkpoint
 
 
@@ -84,19 +86,19 @@ def test_a_run_is_rewound_only_into_a_new_or_empty_folder(tmp_path):
     checkpoint = save_private_run(tmp_path / "run", 1)
     for taken in (checkpoint, checkpoint.parent):
         with pytest.raises(CheckpointError, match="exists already"):
-            kept_checkpoints.rewind_run(checkpoint, 0, taken)
+            rewind.rewind_run(checkpoint, 0, taken)
     (tmp_path / "empty").mkdir()
-    kept_checkpoints.rewind_run(checkpoint, 0, tmp_path / "empty")
+    rewind.rewind_run(checkpoint, 0, tmp_path / "empty")
     assert load_state(tmp_path / "empty" / checkpoint.name)["discarded_rounds"] == 1
 
 
 def test_a_private_run_is_not_rewound_from_a_copy_that_has_spent_less(tmp_path):
     checkpoint = save_private_run(tmp_path / "run", 1)
     save_private_run(tmp_path / "another run", 2, model=1)
-    kept_checkpoints.rewind_run(checkpoint, 0, tmp_path / "copy")
+    rewind.rewind_run(checkpoint, 0, tmp_path / "copy")
     save_state(tmp_path / "copy" / checkpoint.name, {"rounds": 1, "discarded_rounds": 1})
     with pytest.raises(CheckpointError, match="copy continues this run"):
-        kept_checkpoints.rewind_run(checkpoint, 0, tmp_path / "second copy")
+        rewind.rewind_run(checkpoint, 0, tmp_path / "second copy")
 
 
 def note_time(time):
@@ -122,4 +124,4 @@ def count_releases(*counts):
     ],
 )
 def test_spent_privacy_is_compared_by_rounds_then_releases_then_time(other, own, has_trained_more):
-    assert kept_checkpoints._has_trained_more(other, own) == has_trained_more
+    assert rewind._has_trained_more(other, own) == has_trained_more

@@ -12,6 +12,7 @@ from flwr.serverapp.strategy import FedAvg
 
 import byzflow
 from byzflow.aggregation.choice import Group, choose_aggregator
+from byzflow.aggregation.state import load_state
 from byzflow.cli import group
 from byzflow.config import config
 from byzflow.config.build import build_federation
@@ -19,7 +20,6 @@ from byzflow.config.deployment import list_earlier_reading
 from byzflow.config.resolved import Resolved
 from byzflow.errors import RowsError, SpecError, TooFewClients
 from byzflow.experiments.plan import read_plan
-from byzflow.federation.runtime.saved_run import load_checkpoint
 from byzflow.registry.auto import ADVISED
 from byzflow.upgrade.rules import can_follow
 from byzflow_flower import Robust
@@ -195,7 +195,7 @@ def test_a_pickled_server_takes_todays_rule_and_keeps_its_exclusions(monkeypatch
 
 def test_a_run_of_0_15_without_aggregation_keeps_its_model_and_exchange(tmp_path, caplog):
     shutil.copytree(STORED, tmp_path, dirs_exist_ok=True)
-    stored = load_checkpoint(tmp_path / "run" / "federation.safetensors", "federation")
+    stored = load_state(tmp_path / "run" / "federation.safetensors")
     assert (stored["aggregator"], stored["exchange"]) == ("mean", "gradients")
     for further_rounds, done in ((0, 3), (1, 4), (1, 5)):
         federation = build_federation(config.load(tmp_path / "run.toml", ["federation.resume=true"]), "star")

@@ -18,10 +18,10 @@ import pytest
 import torch
 
 from byzflow.aggregation import state as memory
+from byzflow.checkpoints.run_folder import FEDERATION_FILE
 from byzflow.errors import FederationError
 from byzflow.federation.processes.process_roles import Server, Worker
 from byzflow.federation.round_report import RoundReport
-from byzflow.federation.runtime import checkpoint
 from byzflow.transport import socket_link
 from byzflow.transport.keys import Keys
 from tests.federation.remote_runs import (
@@ -126,7 +126,7 @@ def test_a_restarted_server_ends_with_the_model_of_a_run_without_a_crash(tmp_pat
         for link in [line.link for line in crashed.network.lines.values()]:
             link.refuse("a crash")
         crashed.network.post = lambda *arguments: None  # type: ignore[method-assign]
-        crashed._saved = 20  # nor does a crash save anything
+        crashed._saver.rounds = 20  # nor does a crash save anything
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
         server = Server(deployment)
@@ -212,7 +212,7 @@ def test_a_slow_disk_stalls_no_link_and_the_file_is_the_round_s_state(
     assert [digest for report in server.history for digest in report.digests] == before[1:]  # one model in each round
     assert min(beats) >= 3
     assert not [line for line in log_lines if "another model" in line]
-    state = memory.load_state(tmp_path / checkpoint.FILE_NAME)["server"]
+    state = memory.load_state(tmp_path / FEDERATION_FILE)["server"]
     assert torch.equal(state["vector"], server.model.model.get())
     assert server.model.velocity is not None
     assert torch.equal(state["velocity"], server.model.velocity)

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 import byzflow
-from byzflow.aggregation.kept_checkpoints import list_kept_rounds
+from byzflow.checkpoints.run_folder import list_kept_rounds
 from byzflow.cli import group
 from byzflow.config.build import build_federation
 from byzflow.errors import CutShort, SpecError

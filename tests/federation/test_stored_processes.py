@@ -5,13 +5,19 @@ import json
 from contextlib import closing
 
 import pytest
+from safetensors.torch import load_file
 
 import byzflow
-from byzflow.common.run_folder import lock_checkpoint
+from byzflow.aggregation.state import load_state
+from byzflow.checkpoints.lock import RunLock
+from byzflow.checkpoints.run_folder import FEDERATION_FILE, list_kept_rounds
+from byzflow.config.build import build_federation
+from byzflow.config.config import parse_config
 from byzflow.errors import FederationError
 from byzflow.federation.processes.process_roles import Server, Worker, make_process
 from byzflow.federation.round_report import RoundFile, open_round_files
-from byzflow.federation.runtime.checkpoint import FILE_NAME
+from byzflow.federation.runtime.model_slot import UNFINISHED
+from byzflow.learning.model_file import save_model
 from tests.federation.remote_runs import (
     free_port,
     make_deployment_from_settings,
@@ -32,8 +38,49 @@ def test_a_node_refuses_a_checkpoint_that_is_in_use(id, folder, tmp_path):
     keys = {"checkpoint": str(tmp_path)}
     settings = make_gossip_settings(federation=keys) if folder else make_star_settings(free_port(), federation=keys)
     process = make_process(make_deployment_from_settings(settings), id)
-    with lock_checkpoint(tmp_path / folder / FILE_NAME), pytest.raises(FederationError, match="in use"):
+    with RunLock(tmp_path / folder / FEDERATION_FILE), pytest.raises(FederationError, match="in use"):
         asyncio.run(process.run())
+
+
+def run_saved_star(folder, rounds, **keys):
+    keys |= {"checkpoint": str(folder), "rounds": rounds}
+    asyncio.run(run_star(make_star_settings(free_port(), federation=keys)))
+
+
+def test_a_server_does_not_replace_rounds_that_were_saved_after_it_has_loaded(tmp_path):
+    run_saved_star(tmp_path, 1)
+    keys = {"checkpoint": str(tmp_path), "resume": True}
+    late = Server(make_deployment_from_settings(make_star_settings(free_port(), federation=keys)))
+    run_saved_star(tmp_path, 3, resume=True)
+    with pytest.raises(FederationError, match="another run has written"):
+        asyncio.run(late.run())
+    assert load_state(tmp_path / FEDERATION_FILE)["rounds"] == 3
+
+
+def test_a_simulation_does_not_mix_its_checkpoint_with_the_kept_rounds_of_a_server(tmp_path):
+    run_saved_star(tmp_path, 2, keep_checkpoints=True)
+    settings = make_star_settings(free_port(), federation={"checkpoint": str(tmp_path)})
+    build_federation(parse_config(settings, "file"), "star").train(1)
+    assert not list_kept_rounds(tmp_path / FEDERATION_FILE)
+    assert list(list_kept_rounds(tmp_path / f"{FEDERATION_FILE}.after-2-rounds")) == [0, 1, 2]
+
+
+def test_a_server_that_resumes_before_its_first_round_keeps_the_model_of_an_earlier_run(tmp_path):
+    def make_settings(name, lr):
+        keys = {"checkpoint": str(tmp_path / name), "keep_checkpoints": True, "resume": True, "rounds": 2}
+        return make_star_settings(free_port(), federation=keys, model={"file": str(model)}, training={"lr": lr})
+
+    def end_at_once():
+        raise OSError("killed")
+
+    model = tmp_path / "model.safetensors"
+    asyncio.run(run_star(make_settings("earlier", 0.05)))
+    save_model(model, load_file(model), 2, {UNFINISHED: "true"})  # as a run that was stopped leaves it
+    earlier = model.read_bytes()
+    with pytest.raises(OSError, match="killed"):
+        asyncio.run(Server(make_deployment_from_settings(make_settings("later", 0.1)), on_open=end_at_once).run())
+    asyncio.run(run_star(make_settings("later", 0.1)))
+    assert (tmp_path / "model-earlier.safetensors").read_bytes() == earlier
 
 
 def test_a_server_that_ends_between_its_checkpoint_and_its_report_loses_no_round(tmp_path, monkeypatch):

@@ -9,14 +9,15 @@ from safetensors import safe_open
 
 from byzflow import Federation, LearnerNode
 from byzflow.aggregation import state as memory
+from byzflow.checkpoints import history_file
+from byzflow.checkpoints.run_folder import FEDERATION_FILE
 from byzflow.config.build import build_federation
 from byzflow.config.config import parse_config
 from byzflow.errors import FederationError, NotWritten
 from byzflow.federation import Checkpoint, RoundReport
 from byzflow.federation.processes.process_roles import make_process
 from byzflow.federation.rounds.schedule import Run
-from byzflow.federation.runtime import model_slot, saved_run, stored_history
-from byzflow.federation.runtime.checkpoint import FILE_NAME
+from byzflow.federation.runtime import model_slot, saved_run
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.runtime.stored_history import StoredHistory
 from byzflow.learning.linear_solver import LinearSolver
@@ -28,7 +29,7 @@ DATA = X, (X[:, 0] > 0).long()
 
 @pytest.fixture(autouse=True)
 def two_report_history_limit(monkeypatch):
-    monkeypatch.setattr(stored_history, "MAX_HELD_ROUNDS", 2)
+    monkeypatch.setattr(history_file, "MAX_HELD_ROUNDS", 2)
 
 
 def train_with_checkpoint(rounds, folder, **options):
@@ -39,7 +40,7 @@ def train_with_checkpoint(rounds, folder, **options):
 
 def test_the_bytes_of_all_checkpoints_grow_with_the_rounds(tmp_path):
     def count_written_bytes(rounds):
-        stored, history = StoredHistory(tmp_path / str(rounds)), []
+        stored, history = StoredHistory(history_file.HistoryFile(tmp_path / str(rounds))), []
         written = 0
         for round in range(rounds):
             history.append(RoundReport(round, 0.1, (0, 1), {"loss": 0.5}))
@@ -55,9 +56,9 @@ def test_a_resumed_run_has_its_reports_or_says_that_it_lacks_them(tmp_path, capl
     whole = train_with_checkpoint(13, None).metric("loss")
     train_with_checkpoint(6, tmp_path)
     if damage == "no history":
-        (tmp_path / f"{FILE_NAME}.history").unlink()
+        (tmp_path / f"{FEDERATION_FILE}.history").unlink()
     elif damage != "none":
-        (tmp_path / (f"{FILE_NAME}.history" if damage == "history" else FILE_NAME)).write_bytes(b"[]\n")
+        (tmp_path / (f"{FEDERATION_FILE}.history" if damage == "history" else FEDERATION_FILE)).write_bytes(b"[]\n")
     train_with_checkpoint(5 if damage == "newest checkpoint" else 4, tmp_path, resume=True)
     later = train_with_checkpoint(3, tmp_path, resume=True)
     assert [report.round for report in later] == list(range(13))
@@ -70,7 +71,7 @@ def test_a_resumed_run_has_its_reports_or_says_that_it_lacks_them(tmp_path, capl
 def test_a_history_that_is_cut_short_gives_its_whole_reports_and_is_kept(tmp_path, caplog, lost_bytes, lost_rounds):
     whole = train_with_checkpoint(10, None).metric("loss")
     train_with_checkpoint(6, tmp_path)
-    history = tmp_path / f"{FILE_NAME}.history"
+    history = tmp_path / f"{FEDERATION_FILE}.history"
     history.write_bytes(damaged := history.read_bytes()[:-lost_bytes])
     (tmp_path / f"{history.name}.damaged").write_bytes(b"of an earlier accident")
     train_with_checkpoint(1, tmp_path, resume=True)
@@ -87,7 +88,7 @@ def test_a_run_that_starts_anew_keeps_the_earlier_checkpoint(tmp_path, caplog):
     assert not caplog.text
     for _ in range(2):
         train_with_checkpoint(4, tmp_path)
-    backup = tmp_path / f"{FILE_NAME}.after-7-rounds"
+    backup = tmp_path / f"{FEDERATION_FILE}.after-7-rounds"
     assert "without --resume" in caplog.text
     assert backup.name in caplog.text
     assert train_with_checkpoint(2, backup, resume=True).metric("loss") == whole
@@ -109,7 +110,7 @@ def test_each_command_refuses_the_checkpoint_of_the_other(tmp_path):
     with pytest.raises(FederationError, match=r"written by `byzflow run`.*folder"):
         make_process(make_deployment_from_settings(make_settings("run", True)), "server")
     asyncio.run(run_star(make_settings("node", False)))
-    assert memory.load_state(tmp_path / "node" / f"{FILE_NAME}.after-2-rounds")["rounds"] == 2
+    assert memory.load_state(tmp_path / "node" / f"{FEDERATION_FILE}.after-2-rounds")["rounds"] == 2
 
 
 def test_the_settings_of_a_resumed_run_read_its_checkpoint_once(tmp_path, monkeypatch):

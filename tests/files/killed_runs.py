@@ -24,10 +24,9 @@ from safetensors.torch import load_file
 import byzflow
 import byzflow.config.build  # once for all processes
 from byzflow.aggregation.state import hash_tensors
+from byzflow.checkpoints import history_file
 from byzflow.cli import main
-from byzflow.federation.runtime import stored_history
 from byzflow_flower import LocalGrid, Robust
-from byzflow_flower.robust import stored_metrics
 
 ROUNDS = 5
 WRITES = ("os.rename", "os.link", "os.remove", "os.truncate", "os.mkdir", "os.rmdir", "os.chmod", "fsync")
@@ -38,7 +37,7 @@ data = {{name = "synthetic", train = 100, test = 40}}
 model = {{name = "softmax", file = "model.safetensors", keep = "KEEP"}}
 metrics = {{file = "METRICS"}}
 """
-stored_history.MAX_HELD_ROUNDS = stored_metrics.MAX_HELD_ROUNDS = 2
+history_file.MAX_HELD_ROUNDS = 2
 
 
 def make_step(node, number, weights):

@@ -18,9 +18,9 @@ from torch import nn
 
 import byzflow
 from byzflow import Federation, LearnerNode
-from byzflow.aggregation.state import hash_tensors, save_state
+from byzflow.aggregation.state import get_scratch_folder, hash_tensors, save_state
+from byzflow.checkpoints.lock import RunLock
 from byzflow.cli import group
-from byzflow.common.run_folder import get_scratch_folder, lock_checkpoint
 from byzflow.errors import FederationError, InvalidRun, SpecError
 from byzflow.federation import Checkpoint, Reports
 from byzflow.federation.round_report import RoundFile
@@ -199,7 +199,7 @@ def test_the_next_run_removes_only_unfinished_checkpoints():
     Path("kept/.tmpOthers").write_text("of another program")
     get_scratch_folder(file).mkdir()
     (get_scratch_folder(file) / ".tmpEf34Gh").touch()
-    with lock_checkpoint(file):
+    with RunLock(file):
         assert sorted(os.listdir("kept")) == [".flower.safetensors.lock", ".tmpOthers"]
 
 

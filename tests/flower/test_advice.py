@@ -22,8 +22,8 @@ from flwr.server import strategy as older
 from flwr.serverapp.strategy import FedAvg, Result
 
 import byzflow
-from byzflow.aggregation.kept_checkpoints import DISCARDED
 from byzflow.aggregation.state import load_state, save_state
+from byzflow.checkpoints.run_folder import DISCARDED
 from byzflow.errors import ByzflowError, ModelError, SpecError, TooFewClients
 from byzflow_flower import LocalGrid, Robust, legacy
 from byzflow_flower.robust.run_config import OPTIONS, describe_keys, read_options

@@ -10,6 +10,7 @@ import pytest
 from flwr.app import ArrayRecord, ConfigRecord
 from flwr.serverapp.strategy import FedAvg
 
+from byzflow.checkpoints.history_file import MAX_HELD_ROUNDS, HistoryFile
 from byzflow.errors import ArgumentError, ByzflowError, CheckpointError, FederationError, SpecError, TooFewClients
 from byzflow.registry.spec import parse
 from byzflow_flower import ClientLoss, Robust, internals
@@ -20,7 +21,7 @@ from byzflow_flower.robust.privacy import ServerNoise
 from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.run_config import read_options
 from byzflow_flower.robust.sizes import NodeSizes, ReportedSizes, mention_unequal_sizes
-from byzflow_flower.robust.stored_metrics import MAX_HELD_ROUNDS, StoredMetrics
+from byzflow_flower.robust.stored_metrics import StoredMetrics
 from tests.flower.federation import make_grid, make_initial_model, run_strategy, to_record
 from tests.flower.private_strategies import PRIVATE_AGGREGATOR, wrap_with_dp_clipping
 
@@ -162,14 +163,14 @@ def test_a_checkpoint_needs_its_own_start_and_as_many_rounds(tmp_path):
 
 
 def test_a_checkpoint_holds_the_metrics_of_at_most_50_rounds(tmp_path):
-    metrics = StoredMetrics(tmp_path / "run")
+    metrics = StoredMetrics(HistoryFile(tmp_path / "run"))
     for number in range(MAX_HELD_ROUNDS):
         metrics.add("train", number, {"loss": number})
     assert list(metrics.store()) == ["metrics"]
     metrics.add("train", MAX_HELD_ROUNDS, {"loss": 0})
     stored = metrics.store()
     assert "loss" not in stored["metrics"]
-    loaded = StoredMetrics(tmp_path / "run")
+    loaded = StoredMetrics(HistoryFile(tmp_path / "run"))
     loaded.load(stored)
     assert loaded.get("train", 7)["loss"] == 7
 

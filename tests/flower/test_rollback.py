@@ -17,10 +17,10 @@ from flwr.server import strategy as older
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
 import byzflow
-from byzflow.aggregation.kept_checkpoints import list_kept_rounds, select_outdated_rounds
+from byzflow.checkpoints import history_file
+from byzflow.checkpoints.run_folder import list_kept_rounds, select_outdated_rounds
 from byzflow.errors import ArgumentError, SpecError, TooFewClients
 from byzflow_flower import LocalGrid, Robust, RoundAudit
-from byzflow_flower.robust import stored_metrics
 from tests.flower import comparison
 from tests.flower.audit_files import append_audit
 from tests.flower.commands import invoke_cli
@@ -72,7 +72,7 @@ def read_files(folder):
 
 @pytest.mark.slow
 def test_the_commands_of_the_verdict_give_the_model_of_a_run_that_lost_the_node(tmp_path, monkeypatch):
-    monkeypatch.setattr(stored_metrics, "MAX_HELD_ROUNDS", 2)
+    monkeypatch.setattr(history_file, "MAX_HELD_ROUNDS", 2)
     folder, audit = tmp_path / "run 1", tmp_path / "audit.jsonl"
     options = {"keep_checkpoints": True, "audit_file": audit, "node_names": {102: "Leeds"}}
     attacked, _ = train_with_fedadam(make_grid_attacked_from_round_10(), 16, checkpoint=folder, **options)

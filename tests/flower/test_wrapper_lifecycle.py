@@ -13,9 +13,9 @@ import pytest
 from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, Result
 
+from byzflow.checkpoints import history_file
 from byzflow.errors import FederationError
 from byzflow_flower import AttackedGrid, Robust
-from byzflow_flower.robust import stored_metrics
 from tests.flower.audit_files import read_audits
 from tests.flower.federation import (
     BATCH_NORM,
@@ -211,7 +211,7 @@ def test_a_line_of_the_audit_has_only_the_nodes_of_its_round(tmp_path):
 
 @pytest.fixture
 def short_history(monkeypatch):
-    monkeypatch.setattr(stored_metrics, "MAX_HELD_ROUNDS", 2)
+    monkeypatch.setattr(history_file, "MAX_HELD_ROUNDS", 2)
 
 
 def collect_metrics_of_checkpointed_run(folder, rounds):

@@ -63,7 +63,7 @@ class AsyncPeer(BasePeer):
                 self.network.post(context.receivers(t), "half", own, t)
             await self._wait_until(partial(self._have_all_reached, t), end - time.monotonic())
             await context.mix_final_models(t, own)
-        await self._checkpoint.save_if_due(self.node, total)
+        await self._save_if_due(total)
 
     def _have_all_reached(self, round: int) -> bool:
         present = self.network.lines.keys() & set(self.common.senders(self.id, round))

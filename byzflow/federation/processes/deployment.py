@@ -104,3 +104,12 @@ class Deployment:
     def map_key_names_to_ids(self) -> dict[str, NodeId]:
         ids = self.run.at(0).nodes
         return {self.addresses.get(id, Address()).name or (SERVER if id == SERVER else f"node-{id}"): id for id in ids}
+
+
+def resolve_peer_folder(folder: str | Path, id: NodeId) -> Path:
+    """Return a peer's own folder within `folder`. That folder itself, and a checkpoint's file, stay as they are."""
+    path = Path(folder)
+    name = f"node-{id}"
+    if path.name == name or path.is_file():
+        return path
+    return path / name

@@ -1,4 +1,4 @@
-"""The part of a server among processes that lets its owner go back: kept checkpoints, and files of abandoned rounds."""
+"""The part of a server among processes that lets its owner go back: notes on suspects, and abandoned files."""
 
 from __future__ import annotations
 
@@ -6,62 +6,44 @@ from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
-from threading import Lock
 from typing import Any
 
-from byzflow.aggregation import kept_checkpoints, suspects
-from byzflow.aggregation import state as memory
+from byzflow.aggregation import suspects
 from byzflow.aggregation.round_runner import node_sort_key
+from byzflow.checkpoints.run_folder import find_free_name, make_notes
 from byzflow.common.output_files import copy_mode, replace_file
 from byzflow.errors import NotWritten
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.round_report import RoundReport
-from byzflow.federation.runtime.checkpoint import OUTDATED_MODEL
 from byzflow.federation.runtime.model_writer import ModelWriter
-from byzflow.verdicts.rounds import convert_report, name_node
-from byzflow.verdicts.suspect_history import SuspectHistory
+from byzflow.federation.runtime.run_saver import RunSaver
+from byzflow.verdicts.conversion import convert_record
+from byzflow.verdicts.rounds import name_node
 
 
 class GoingBack:
-    """Keeps a server's checkpoints, and continues from a folder of `byzflow rewind`."""
+    """Gives a server's checkpoints and reports what `byzflow rewind` needs, and continues from its folder."""
 
-    def __init__(self, deployment: Deployment) -> None:
+    def __init__(self, deployment: Deployment, saver: RunSaver) -> None:
         self._deployment = deployment
-        self._done = 0  # before this process
-        self._abandoned: tuple[int, ...] = ()
-        self._abandoned_model: Path | None = None
-        self._history = SuspectHistory()
-        self._history_lock = Lock()  # a thread saves the checkpoint
+        self._saver = saver
+        self._folder = saver.folder
 
-    def resume(self, saved: Mapping[str, Any], writer: ModelWriter | None) -> None:
-        """Go on from a checkpoint. The model's file keeps its best round, unless that round is abandoned."""
-        self._done = int(saved["rounds"])
-        self._abandoned = kept_checkpoints.read_abandoned(saved)
-        self._history = kept_checkpoints.read_suspect_history(saved) or SuspectHistory()
-        if writer is None:
-            return
-        if self._abandoned and writer.find_written_round() > self._done:
-            self._abandoned_model = Path(writer.file)
-        else:
-            writer.resume(bool(saved.get(OUTDATED_MODEL)))
+    @property
+    def _abandoned(self) -> tuple[int, ...]:
+        return () if self._folder is None else self._folder.abandoned
 
-    def prepare_files(self, say: Callable[[str], None]) -> bool:
-        """Keep the files that the next rounds would replace. Return whether to save round 0. Raises NotWritten."""
-        checkpoint, rounds_file = self._deployment.checkpoint.file, self._deployment.rounds_file
-        if self._abandoned_model is not None:
-            say(f"the model of the abandoned rounds is now {self._keep_file(self._abandoned_model, is_copy=False)}")
+    def keep_abandoned_files(self, writer: ModelWriter | None, say: Callable[[str], None]) -> None:
+        """Keep the files that the next rounds would replace. Raises NotWritten."""
+        rounds_file = self._deployment.rounds_file
+        if writer is not None and self._saver.is_model_abandoned():
+            say(f"the model of the abandoned rounds is now {self._keep_file(Path(writer.file), is_copy=False)}")
         if self._abandoned and rounds_file is not None and Path(rounds_file).is_file():
             say(f"the abandoned rounds stay in {self._keep_file(Path(rounds_file), is_copy=True)}")
-        if checkpoint is not None and self._done and self._deployment.keep_checkpoints:
-            kept_checkpoints.keep_resumed_checkpoint(checkpoint, self._done)
-        if checkpoint is None or self._done or self._abandoned:
-            return False
-        kept_checkpoints.move_kept_of_earlier_run(checkpoint)
-        return self._deployment.keep_checkpoints
 
     def _keep_file(self, file: Path, is_copy: bool) -> Path:
         first, last = self._abandoned
-        kept = kept_checkpoints.find_free_name(file.with_stem(f"{file.stem}-abandoned-{first}-to-{last}"))
+        kept = find_free_name(file.with_stem(f"{file.stem}-abandoned-{first}-to-{last}"))
         try:
             if is_copy:
                 replace_file(kept, file.read_bytes())
@@ -72,53 +54,46 @@ class GoingBack:
             raise NotWritten(f"{file} holds abandoned rounds, and cannot be kept as {kept}: {error.strerror}") from None
         return kept
 
-    def save_checkpoint(self, file: Path, content: Mapping[str, Any], weights: Mapping[Any, float]) -> None:
-        """Write a checkpoint, and keep it if the run asks for that. `weights` are the last. Raises NotWritten."""
-        if not self._deployment.keep_checkpoints:
-            memory.save_state(file, content)
-            return
+    def make_notes(self, rounds: int, memory: Mapping[str, Any], weights: Mapping[Any, float]) -> dict[str, Any]:
+        """Return the notes of a kept checkpoint; {} if none is kept. `weights` are those of its last round."""
+        if self._folder is None or not self._folder.keeps_rounds:
+            return {}
         run = self._deployment.run
         names = {node: name for name, node in self._deployment.map_key_names_to_ids().items()}
         nodes = suspects.list_suspects(
-            content["memory"].get(suspects.STATE_KEY, {}), run.contributors - run.set_aside - run.trusted
+            memory.get(suspects.STATE_KEY, {}), run.contributors - run.set_aside - run.trusted
         )
         named = [name_node(node, names.get(node)) for node in nodes or ()]
-        with self._history_lock:
-            history = deepcopy(self._history)
-        if history.last_round < content["rounds"]:  # the report of this round is not complete yet
-            report = {"round": content["rounds"] - 1, "connected": run.contributors, "names": names}
-            if weights:
-                report["weights"] = {node: weights.get(node, 0.0) for node in run.contributors}
-            history.add_round(convert_report(report | {"suspects": nodes, "set_aside": run.set_aside}))
-        notes = kept_checkpoints.make_notes(named, self._deployment.rounds_file, history)
-        memory.save_state(file, {**content, **notes})
-        kept_checkpoints.keep_checkpoint(file, content["rounds"])
+        history = deepcopy(self._folder.suspects)
+        if history.last_round < rounds:  # the report of this round is not complete yet
+            shares = {node: weights.get(node, 0.0) for node in run.contributors} if weights else {}
+            report = RoundReport(rounds - 1, 0.0, tuple(run.contributors), weights=shares, names=names)
+            history.add_round(convert_record(replace(report, suspects=nodes, set_aside=tuple(run.set_aside))))
+        return make_notes(named, self._deployment.rounds_file, history)
 
     def count_abandoned(self) -> int:
-        """Return the number of rounds that `prepare_files` keeps."""
-        return self._abandoned[1] - self._done if self._abandoned else 0
+        """Return the number of rounds that `keep_abandoned_files` keeps."""
+        return self._abandoned[1] - self._abandoned[0] + 1 if self._abandoned else 0
 
     def record_report(self, report: RoundReport) -> None:
-        if report.kept_folder:
-            with self._history_lock:
-                self._history.add_round(convert_report(vars(report)))
+        if self._folder is not None and self._folder.keeps_rounds:
+            self._folder.suspects.add_round(convert_record(report))
 
     def complete_report(self, report: RoundReport) -> RoundReport:
         """Return a report that tells the abandoned rounds, and in which no worker is missing for being set aside."""
-        file = self._deployment.checkpoint.file
         set_aside = self._deployment.run.set_aside
         missing = tuple(node for node in report.missing if node not in set_aside)
         absent = {node: reason for node, reason in report.absent.items() if node not in set_aside}
         refused = {node: counts for node, counts in report.refused.items() if node not in set_aside}
         kept_folder = ""
-        if file is not None and self._deployment.keep_checkpoints:
-            kept_folder = str(file.absolute().parent)
+        if self._folder is not None and self._folder.keeps_rounds:
+            kept_folder = str(self._folder.file.absolute().parent)
         return replace(
             report,
             missing=missing,
             absent=absent,
             refused=refused,
             set_aside=tuple(sorted(set_aside, key=node_sort_key)),
-            abandoned=self._abandoned if report.round == self._done else (),
+            abandoned=self._abandoned if report.round + 1 in self._abandoned[:1] else (),
             kept_folder=kept_folder,
         )

@@ -23,8 +23,10 @@ from byzflow.federation.round_report import History, RoundReport, Sink
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import STEPS, NodeContext, NodeEvent, Participant, call_node, has_method
 from byzflow.federation.rounds.schedule import RoundBarrier
+from byzflow.federation.runtime.checkpoint import Checkpoint
 from byzflow.federation.runtime.lifecycle import Program
 from byzflow.federation.runtime.model_writer import ModelWriter
+from byzflow.federation.runtime.run_saver import RunSaver
 from byzflow.federation.setup import check_run, select_program
 from byzflow.federation.site_metrics import summarize_sites
 from byzflow.peers.links import CONNECT_GRACE_S, Address, LineSink, LinkedNode, format_url, resolve_key_folder
@@ -34,10 +36,10 @@ from byzflow.peers.network.tcp import LINGER_S, Handler, NetworkMode, TcpNetwork
 from byzflow.peers.vector_aggregator import adapt_to_no_own_row
 from byzflow.transport.address import is_loopback
 from byzflow.transport.handshake import Refused
+from byzflow.verdicts.conversion import convert_record
 from byzflow.verdicts.pace import describe_stragglers
 from byzflow.verdicts.protection import Basis
 from byzflow.verdicts.round_log import RoundLog
-from byzflow.verdicts.rounds import convert_report
 
 DEFAULT_DEADLINE_S = 10.0
 
@@ -124,6 +126,21 @@ class NodeProcess(LinkedNode):
         self._writer = None
         if (file := self.resolve_own_path(deployment.checkpoint.model)) is not None:
             self._writer = ModelWriter(file, deployment.checkpoint, self.common, self._fetch_trained_model, self.warn)
+
+    def _make_saver(self, settings: Checkpoint) -> RunSaver:
+        """Raises FederationError for a folder that cannot be written."""
+        settings.check()
+        deployment = self.deployment
+        return RunSaver(
+            settings,
+            self.common,
+            deployment.operator,
+            self.history,
+            self._writer,
+            self.warn,
+            deployment.contract.schema,
+            deployment.keep_checkpoints,
+        )
 
     async def run(self) -> Outcome:
         """Take part in the run until it ends. Raises QuorumLost if too few nodes connect or send."""
@@ -229,7 +246,7 @@ class NodeProcess(LinkedNode):
         self.history.append(report)
         for sink in self.sinks:
             sink(report)
-        for line in self._round_log.add_round(convert_report(vars(report))) if self.writes_metrics else ():
+        for line in self._round_log.add_round(convert_record(report)) if self.writes_metrics else ():
             self.warn(line)
         if delays and not self._has_named_delays:
             self._has_named_delays = True

@@ -11,14 +11,14 @@ from typing import Any
 
 from byzflow.actors.mailbox import Message
 from byzflow.actors.ref import spawn
-from byzflow.common.run_folder import lock_checkpoint
-from byzflow.federation.processes.deployment import Deployment
+from byzflow.aggregation.state import as_checkpoint_error
+from byzflow.errors import CheckpointError, FederationError
+from byzflow.federation.processes.deployment import Deployment, resolve_peer_folder
 from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S, Follower, Outcome
-from byzflow.federation.processes.peer_checkpoint import PeerCheckpoint
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.rounds.node_context import call_node, has_method
 from byzflow.federation.rounds.schedule import RoundBarrier
-from byzflow.federation.runtime.checkpoint import keep_earlier_checkpoint
+from byzflow.federation.runtime.checkpoint import check_finished_run
 from byzflow.federation.setup import make_aggregator
 from byzflow.peers.catch_up import find_run_progress
 from byzflow.peers.links import NEVER_CONNECTED
@@ -37,8 +37,45 @@ class BasePeer(Follower):
         self._check_run({})
         self._done: set[NodeId] = set()
         self._aggregator = make_aggregator(deployment.operator, self.common)  # its memory outlasts each jump
-        self._checkpoint = PeerCheckpoint(deployment, id, self._aggregator, self._writer, self.warn, self.history)
-        self.done = self._checkpoint.rounds
+        self._checkpoint = deployment.checkpoint
+        if self._checkpoint.folder is not None:
+            self._checkpoint = replace(self._checkpoint, folder=resolve_peer_folder(self._checkpoint.folder, id))
+        self._saver = self._make_saver(self._checkpoint)
+        self._node_state = self._load_checkpoint()
+        self._saved_exclusions = self._list_excluded()
+        self.done = self._saver.rounds
+
+    def _load_checkpoint(self) -> Any:
+        """Restore the aggregator's memory, and return the node's state; None without one."""
+        saved = self._saver.load("peer")
+        if saved is None:
+            return None
+        file = self._checkpoint.file
+        with as_checkpoint_error(file):
+            if saved["peer"] != self.id:
+                raise FederationError(f"{file} belongs to node {saved['peer']}, not {self.id}: use another folder")
+            check_finished_run(self._checkpoint, self.deployment.total)
+            self._aggregator.state = self._saver.restore_memory(saved["memory"])
+            return saved["state"]
+
+    async def _save_if_due(self, rounds_done: int) -> None:
+        """Save at each interval, also if its round was skipped, after the last round, and when exclusions change."""
+        if self._checkpoint.file is None:
+            return
+        excluded = self._list_excluded()
+        is_last = rounds_done == self.deployment.total
+        has_new_interval = rounds_done // self._checkpoint.every > self._saver.rounds // self._checkpoint.every
+        if not (has_new_interval or is_last or excluded != self._saved_exclusions):
+            return
+        if self._writer is not None and has_method(self.node, "trained") and not is_last:
+            await self._writer.save_or_warn(rounds_done)
+        with self._saver.failure.catch(CheckpointError):
+            state = await call_node(self.node, "state") if has_method(self.node, "state") else None
+            await self._saver.save(rounds_done, {"peer": self.id, "state": state, "memory": self._aggregator.state})
+            self._saved_exclusions = excluded
+
+    def _list_excluded(self) -> set[NodeId]:
+        return set(self._aggregator.list_exclusions(self.common.contributors))
 
     def _list_message_checks(self) -> dict[str, Check | tuple[Check, Handler]]:
         return {
@@ -48,7 +85,7 @@ class BasePeer(Follower):
 
     async def run(self) -> Outcome:
         """Take part in all rounds. Raises QuorumLost if too few neighbours connect or send."""
-        with lock_checkpoint(self._checkpoint.settings.file):
+        with self._saver.lock:
             return await self._run_locked()
 
     async def _run_locked(self) -> Outcome:
@@ -62,7 +99,7 @@ class BasePeer(Follower):
                 if has_method(self.node, "list_buffers"):
                     self._writer.buffers = await call_node(self.node, "list_buffers")
             async with self.network:
-                keep_earlier_checkpoint(self._checkpoint.settings, self.warn)
+                self._saver.begin()
                 self.on_open()
                 try:
                     if self.done < total:
@@ -76,9 +113,11 @@ class BasePeer(Follower):
                 return await self._make_outcome(max(total, self.done))
 
     async def _resume(self) -> None:
-        await self._checkpoint.restore_node(self.node)
+        if self._node_state is not None:
+            await call_node(self.node, "load_state", self._node_state)
+            self._node_state = None
         self.network.mailbox(self.id).begin_round(self.done)
-        self.say(f"resumed from {self._checkpoint.settings.file}: {self.done} rounds are done")
+        self.say(f"resumed from {self._checkpoint.file}: {self.done} rounds are done")
 
     async def _run_rounds(self) -> None:
         await self._wait_for_quorum()
@@ -113,7 +152,7 @@ class BasePeer(Follower):
     async def _on_round_end(self, number: int, seconds: float) -> None:
         await super()._on_round_end(number, seconds)
         if not self._training_error:
-            await self._checkpoint.save_if_due(self.node, number + 1)
+            await self._save_if_due(number + 1)
 
     def _complete_report(self, report: RoundReport) -> RoundReport:
         """Add the evidence, which a round with a stand-in for the aggregator lacks."""

@@ -11,7 +11,6 @@ import asyncio
 import time
 from collections.abc import Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 from torch import Tensor
@@ -20,7 +19,6 @@ from byzflow.actors.mailbox import Message
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.common.metric_names import format_recalls
-from byzflow.common.run_folder import lock_checkpoint
 from byzflow.errors import CheckpointError, CutShort, FederationError
 from byzflow.federation.processes.async_peer import AsyncPeer
 from byzflow.federation.processes.buffers import BUFFERS, Claims, SharedBuffers, warn_of_untrained_buffers
@@ -33,14 +31,13 @@ from byzflow.federation.processes.server_model import ServerModel
 from byzflow.federation.processes.site_waits import SiteWait
 from byzflow.federation.processes.worker_process import LAST_STEPS_TIMEOUT_S, Worker
 from byzflow.federation.result_text import format_kept_round, format_metrics, get_kept_results, get_site_results
-from byzflow.federation.round_report import RoundReport, record_kept_round, restore_history
+from byzflow.federation.round_report import RoundReport, record_kept_round
 from byzflow.federation.rounds.aggregation import SOLVER_STATE, has_solver_converged
 from byzflow.federation.rounds.node_context import NodeContext, Participant
 from byzflow.federation.rounds.schedule import RoundBarrier
-from byzflow.federation.runtime import checkpoint
+from byzflow.federation.runtime.checkpoint import check_finished_run
 from byzflow.federation.runtime.probe_rounds import ProbeRounds
-from byzflow.federation.runtime.saved_run import describe_checkpoint, load_checkpoint
-from byzflow.federation.runtime.stored_history import StoredHistory
+from byzflow.federation.runtime.saved_run import describe_checkpoint
 from byzflow.federation.setup import make_aggregator
 from byzflow.federation.site_metrics import SAMPLES, SiteInbox
 from byzflow.learning.model_file import list_buffers
@@ -82,7 +79,7 @@ class Server(NodeProcess):
 
     def __init__(self, deployment: Deployment, id: NodeId = SERVER, **options: Any) -> None:
         super().__init__(deployment, id, **options)
-        deployment.checkpoint.check()
+        self._saver = self._make_saver(deployment.checkpoint)
         self.model: ServerModel = deployment.node(SERVER)
         if deployment.checkpoint.model is not None:
             self.model.trained()  # a model that cannot be saved is an error before the first round
@@ -96,9 +93,8 @@ class Server(NodeProcess):
         self._set_aside = self.common.set_aside
         if self._set_aside:  # the others alone can be suspect
             self.aggregator.members = self.common.contributors - self._set_aside
-        self._going_back = GoingBack(deployment)
+        self._going_back = GoingBack(deployment, self._saver)
         self._probes = ProbeRounds()
-        self._stored_history = StoredHistory(deployment.checkpoint.file or Path(checkpoint.FILE_NAME))
         self._lacks_evaluation = False
         self.done = self.next = self._resume_from_checkpoint()
         """The next round, which begins with the current model."""
@@ -122,8 +118,8 @@ class Server(NodeProcess):
         self._buffer_claims: Claims = {}
         self._lacked_buffers = False
         warn_of_untrained_buffers(self._buffers, self.model.model.module, self.done >= self.deployment.total, self.warn)
-        self._saved, self._memory = self.next, self.aggregator.state
-        """The round of the newest checkpoint, and the aggregator's memory at the next round."""
+        self._memory = self.aggregator.state
+        """The aggregator's memory at the next round."""
 
     def _list_message_checks(self) -> dict[str, Check | tuple[Check, Handler]]:
         return {
@@ -139,16 +135,17 @@ class Server(NodeProcess):
 
         If it ends early, for any reason, it saves the run, and the workers wait for the next server.
         """
-        with lock_checkpoint(self.deployment.checkpoint.file):
+        with self._saver.lock:
             return await self._run_locked()
 
     async def _run_locked(self) -> Outcome:
         self.network.mailbox(SERVER).restart_at_round(self.next)
         await self.barrier.jump_to_round(SERVER, self.next)
         async with self.network:
-            checkpoint.keep_earlier_checkpoint(self.deployment.checkpoint, self.warn)
-            if self._going_back.prepare_files(self.say) and (file := self.deployment.checkpoint.file) is not None:
-                await self._save_checkpoint(file, 0, self.model.state(), self._memory)
+            lacks_first_save = self._saver.begin()
+            self._going_back.keep_abandoned_files(self._writer, self.say)
+            if lacks_first_save:
+                await self._save_checkpoint(0, self.model.state(), self._memory)
             await self._begin_results()
             self.on_open()
             self._own_digests[self.next] = self.model.digest()
@@ -255,11 +252,9 @@ class Server(NodeProcess):
             self.network.mailbox(SERVER).stop()
             await asyncio.gather(program, return_exceptions=True)
         if self.next < self.deployment.total:
-            if self.deployment.checkpoint.file is not None and self._saved < self.next:
+            if self.deployment.checkpoint.file is not None and self._saver.rounds < self.next:
                 try:
-                    await self._save_checkpoint(
-                        self.deployment.checkpoint.file, self.next, self.model.state(), self._memory
-                    )
+                    await self._save_checkpoint(self.next, self.model.state(), self._memory)
                     if self._writer is not None:
                         await self._writer.save(self.next)
                 except CheckpointError as error:
@@ -407,36 +402,27 @@ class Server(NodeProcess):
         state = self.model.compute_state_after_step(-vector if self.deployment.exchange == "updates" else vector)
         state |= self._compute_next_buffers()
         rounds_done = self._round + 1
-        file = self.deployment.checkpoint.due(rounds_done)
-        if rounds_done == self.deployment.total:
-            file = self.deployment.checkpoint.file
         try:
-            if file is not None:
-                await self._save_checkpoint(file, rounds_done, state, self.aggregator.state)
+            if rounds_done == self.deployment.total or self.deployment.checkpoint.due(rounds_done):
+                await self._save_checkpoint(rounds_done, state, self.aggregator.state)
         finally:
             self.model.load_state(state)
             self.next = rounds_done  # no other task runs between these two lines, so model and round always match
             self._memory = self.aggregator.state
 
     async def _save_checkpoint(
-        self, file: Path, rounds_done: int, state: Mapping[str, Any], aggregator_state: Mapping[str, Any]
+        self, rounds_done: int, state: Mapping[str, Any], aggregator_state: Mapping[str, Any]
     ) -> None:
-        content = checkpoint.describe_run(self.common, self.deployment.operator, rounds_done) | {
-            "schema": self.deployment.contract.schema,
-            "server": state,
-            "memory": aggregator_state,
-            **checkpoint.describe_storage(self.deployment.checkpoint),
-            checkpoint.OUTDATED_MODEL: self._writer is not None and self._writer.is_outdated,
-        }
+        if self._saver.folder is None:
+            return
         running = None
         if rounds_done > (self.history[-1].round + 1 if self.history else self.done):
             seconds = time.perf_counter() - self._round_began
             running = RoundReport.of(rounds_done - 1, seconds, self.network.linked, self._events, names=self._names)
             running = self._going_back.complete_report(running)
-        content[IS_RUNNING] = running is not None
-        content |= await asyncio.to_thread(self._stored_history.store_reports, self.history, running)
-        await asyncio.to_thread(self._going_back.save_checkpoint, file, content, self.aggregator.last_weights)
-        self._saved = rounds_done
+        notes = self._going_back.make_notes(rounds_done, aggregator_state, self.aggregator.last_weights)
+        content = {"server": state, "memory": aggregator_state, IS_RUNNING: running is not None}
+        await self._saver.save(rounds_done, content | notes, running)
 
     def leave(self) -> float:
         """End after the running round."""
@@ -446,19 +432,14 @@ class Server(NodeProcess):
 
     def _resume_from_checkpoint(self) -> int:
         """Load the checkpoint, and return its next round, or 0. Raises FederationError if it is of another run."""
-        if (file := self.deployment.checkpoint.found()) is None:
+        saved = self._saver.load("server")
+        if saved is None:
             return 0
-        saved = load_checkpoint(file, "server")
+        check_finished_run(self.deployment.checkpoint, self.deployment.total)
+        file = self.deployment.checkpoint.file
         with memory.as_checkpoint_error(file):
-            checkpoint.check_same_run(self.common, self.deployment.operator, saved)
-            if saved.get("schema", self.deployment.contract.schema) != self.deployment.contract.schema:
-                raise FederationError(f"{file} holds another model: use another folder, or do not resume")
-            checkpoint.check_finished_run(self.deployment.checkpoint, self.deployment.total)
             self.model.load_state(saved["server"])
-            self.aggregator.state = checkpoint.restore_memory(self.common, self.deployment.operator, saved["memory"])
-            rounds_done = int(saved["rounds"])
-            restore_history(self.history, self._stored_history.load_reports(saved))
-            self._lacks_evaluation = bool(saved.get(IS_RUNNING))
-            self._going_back.resume(saved, self._writer)
-        self.say(f"resumed from {file}: {rounds_done} rounds are done")
-        return rounds_done
+            self.aggregator.state = self._saver.restore_memory(saved["memory"])
+        self._lacks_evaluation = bool(saved.get(IS_RUNNING))
+        self.say(f"resumed from {file}: {self._saver.rounds} rounds are done")
+        return self._saver.rounds

@@ -9,9 +9,8 @@ from pathlib import Path
 
 from torch import Tensor
 
-from byzflow.aggregation.state import hash_tensors
+from byzflow.aggregation.state import get_scratch_folder, hash_tensors
 from byzflow.common.output_files import check_kind, keep_earlier_result
-from byzflow.common.run_folder import get_scratch_folder
 from byzflow.errors import ModelError, NewerFormat, NotWritten
 from byzflow.learning.model_file import save_model
 from byzflow.learning.trained_model import read_model_file

@@ -12,6 +12,7 @@ import msgspec
 from torch import Tensor
 
 from byzflow.aggregation.model_arrays import find_statistics
+from byzflow.checkpoints.run_folder import WarnOnce
 from byzflow.common.metric_names import compute_sort_key
 from byzflow.common.output_files import link_or_copy
 from byzflow.errors import InvalidRun, ModelError, NotWritten
@@ -64,7 +65,8 @@ class ModelWriter:
         self._best: _Best | None = None
         self._unwritten: Mapping[str, Tensor] | None = None  # the arrays of the best round
         self._last: tuple[_Best | None, float] = None, 0.0  # the last round, and its gain over the best one
-        self._cannot_compare = self._has_failed = self._is_overfitted = False
+        self._cannot_compare = self._is_overfitted = False
+        self._failure = WarnOnce(warn)
         self._slot = ModelSlot(Path(file))
         self._history: Sequence[RoundReport] = ()
         self._first_peaks: Mapping[str, float] = {}
@@ -178,12 +180,8 @@ class ModelWriter:
 
     async def save_or_warn(self, rounds: int) -> None:
         """Save the model during the run. If the file cannot be written, warn once, and let the training go on."""
-        try:
+        with self._failure.catch():
             await self.save(rounds)
-        except NotWritten as error:
-            if not self._has_failed:
-                self._warn(f"{error}; training continues")
-            self._has_failed = True
 
     async def save(self, rounds: int, is_end: bool = False) -> None:
         """Let the file hold the best round, or else the model after so many rounds.
@@ -206,7 +204,6 @@ class ModelWriter:
             await asyncio.to_thread(self._slot.finish)
             if self._cannot_compare:
                 await self._replace_best_by_last(self._best, rounds)
-        self._has_failed = False
 
     async def _save_current(self, rounds: int, is_end: bool) -> None:
         arrays = await self._fetch_arrays()

@@ -11,12 +11,11 @@ import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from logging import getLogger
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from byzflow.aggregation.history_file import EARLIER, MAX_HELD_BYTES, MAX_HELD_ROUNDS, HistoryFile
+from byzflow.checkpoints.history_file import EARLIER, HistoryFile
 from byzflow.errors import CheckpointError
 from byzflow.federation.round_report import RoundReport
 from byzflow.peers.network.messages import NodeId
@@ -30,16 +29,16 @@ DEFAULTS = {name: value for name, value in vars(RoundReport(0, 0.0, ())).items()
 
 
 class StoredHistory:
-    """Stores the reports of one run for the checkpoint at this path."""
+    """Stores the reports of one run for the checkpoint with this history."""
 
-    def __init__(self, checkpoint: Path) -> None:
-        self._file = HistoryFile(checkpoint)
+    def __init__(self, file: HistoryFile) -> None:
+        self._file = file
         self._held: list[str] = []  # the reports that the file lacks
 
     def store_reports(self, history: Sequence[RoundReport], running: RoundReport | None = None) -> dict[str, Any]:
         """Return the entries of a checkpoint for these reports, and one that is not complete. Raises NotWritten."""
         self._held += _encode_reports(history, self._file.lines + len(self._held))
-        if len(self._held) > MAX_HELD_ROUNDS or sum(map(len, self._held)) > MAX_HELD_BYTES:
+        if self._file.is_due(len(self._held), sum(map(len, self._held))):
             self._file.append_lines(self._held)
             self._held = []
         latest = self._held if running is None else self._held + _encode_reports([running], 0)
@@ -57,15 +56,14 @@ class StoredHistory:
         return reports
 
     def _read_earlier_rows(self, earlier: Mapping[str, Any]) -> list[Any]:
-        data, is_whole = self._file.read_part(earlier)
+        lines, is_whole = self._file.read_lines(earlier)
         path = self._file.path
         if is_whole:
-            return [json.loads(line) for line in data.splitlines()]
+            return [json.loads(line) for line in lines]
         problem = f"{path} is missing or damaged"
         if earlier["rounds"] > MAX_LOST_REPORTS:
             raise CheckpointError(f"{problem}, and a run of over {MAX_LOST_REPORTS:,} rounds needs it: restore it")
-        is_cut = len(data) < earlier["bytes"]  # else it may be the whole file of another run
-        rows = _read_whole_rows(data)[: earlier["rounds"]] if is_cut else []
+        rows = _read_whole_rows(lines)[: earlier["rounds"]]
         lost = range(len(rows), earlier["rounds"])
         if not rows:
             log.warning("%s: the run continues, but has no metrics of its first %d rounds", problem, len(lost))
@@ -74,11 +72,11 @@ class StoredHistory:
         return rows + [[round, 0.0, None, {}, [], ""] for round in lost]
 
 
-def _read_whole_rows(data: bytes) -> list[Any]:
+def _read_whole_rows(lines: Sequence[bytes]) -> list[Any]:
     """Return the rows of a file of reports, up to the first invalid one."""
     rows: list[Any] = []
     with suppress(ValueError, TypeError, LookupError, msgspec.ValidationError, RecursionError):
-        for number, line in enumerate(data.splitlines()):
+        for number, line in enumerate(lines):
             row = json.loads(line)
             if msgspec.convert(row[: len(ROW_FIELDS)], Row)[0] != number:
                 break

@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from logging import getLogger
 from pathlib import Path
-from typing import Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
-from byzflow.aggregation import kept_checkpoints
-from byzflow.aggregation import state as memory
-from byzflow.errors import CheckpointError, FederationError, NewerFormat
+from byzflow.aggregation.state import as_checkpoint_error, has_checkpoint
+from byzflow.checkpoints.run_folder import ACCOUNTANT, DISCARDED, FLOWER_FILE, RunFolder, WarnOnce
+from byzflow.errors import CheckpointError, FederationError
 from byzflow.verdicts.recovery import format_exclusion
 from byzflow.verdicts.rounds import FLOWER
-from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow_flower.arrays.npy import encode_array
-from byzflow_flower.audit.trail import AuditTrail
-from byzflow_flower.robust.privacy import ServerNoise
 from byzflow_flower.robust.run_settings import RunSettings
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.stored_metrics import EVALUATE, SERVER, TRAIN, StoredMetrics
@@ -27,8 +24,11 @@ from byzflow_flower.robust.strategy_state import StrategyState
 from byzflow_flower.robust.wrapping import list_nested_strategies
 from byzflow_flower.upgrade import upgrade_checkpoint
 
+if TYPE_CHECKING:
+    from byzflow_flower.robust.run import RobustRun
+    from byzflow_flower.robust.strategy import Robust
+
 logger = getLogger("flwr")  # Flower's own
-CHECKPOINT_FILE = "flower.safetensors"
 Evaluate = Callable[[int, ArrayRecord], MetricRecord | None]
 
 
@@ -47,23 +47,17 @@ def prepare_checkpoint_file(folder: str | Path) -> Path:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise CheckpointError(f"checkpoint={str(folder)!r} must be a folder for this run: {error.strerror}") from None
-    return path / CHECKPOINT_FILE
+    return path / FLOWER_FILE
 
 
 class ResumableRun(Strategy):
-    """Runs another strategy, with a checkpoint after each round of training.
+    """Runs a `Robust`, and saves each round of training. If the folder has a checkpoint, it resumes after its rounds.
 
     Flower counts the rounds of each start from 1. So a resumed run repeats its finished rounds without clients, and
     takes their results from the checkpoint. Round numbers, metrics and a custom loop then match an uninterrupted run.
 
-    Parameters
-    ----------
-    strategy : the strategies that it wraps are saved with their changing attributes, such as the moments of FedAdam.
-    file : the checkpoint. If it exists, the run resumes after its rounds.
-    trail, settings : the audit, and the settings that a finished run must still have.
-    get_state, set_state : return and restore the rest of the strategy's state.
-    noise : the wrapper whose accountant is saved too. Then no round may be lost, because its epsilon would be.
-    get_notes : if it is given, earlier checkpoints are kept, each with the result of `make_notes`.
+    The wrapped strategies are saved with their changing attributes, such as the moments of FedAdam. With a privacy
+    accountant no round may be lost, because its epsilon would be.
 
     Raises
     ------
@@ -71,66 +65,62 @@ class ResumableRun(Strategy):
     FederationError : the checkpoint has another model, more rounds than this run, or as many with other settings.
     """
 
-    def __init__(
-        self,
-        strategy: Strategy,
-        file: Path,
-        trail: AuditTrail,
-        settings: RunSettings,
-        get_state: Callable[[], Mapping[str, Any]],
-        set_state: Callable[[Mapping[str, Any]], None],
-        noise: ServerNoise | None = None,
-        get_notes: Callable[[], Mapping[str, Any]] | None = None,
-    ) -> None:
-        self.strategy, self.file, self.get_state = strategy, file, get_state
-        self._trail, self._settings = trail, settings
-        trail.unsaved = []
-        self.rounds: int | None = None  # of the whole run; a strategy's own loop may not tell them
-        self.finished = 0
-        self.abandoned: tuple[int, ...] = ()
-        self.suspect_history = SuspectHistory()
-        self._discarded_rounds: int | None = 0  # None in a run that began without this count
-        self._get_notes = get_notes
-        self._has_checkpoint = memory.has_checkpoint(file)
-        self._keep_failed = False
-        self.model = ArrayRecord()
-        self._metrics = StoredMetrics(file)
-        self._noise = noise
+    def __init__(self, robust: Robust, run: RobustRun, folder: RunFolder) -> None:
+        self.strategy = robust
+        self.file = folder.file
+        if run.resumable is not None:
+            raise FederationError(
+                f"{self.file} holds one run: make another Robust, with another folder, for the next one"
+            )
+        self._run = run
+        self._folder = folder
+        self._trail = run.trail
+        self._trail.unsaved = []
+        self._noise = noise = run.aggregator.noise
+        self._settings = RunSettings(_describe_options(robust, run), list_nested_strategies(robust.strategy))
         self._states = [
-            StrategyState(layer, ("accountant",) if noise and layer is noise.wrapper else ())
-            for layer in list_nested_strategies(strategy)[1:]
+            StrategyState(layer, (ACCOUNTANT,) if noise and layer is noise.wrapper else ())
+            for layer in list_nested_strategies(robust)[1:]
         ]
+        self.rounds: int | None = None  # of the whole run; a strategy's own loop may not tell them
+        self.model = ArrayRecord()
+        self._metrics = StoredMetrics(folder.history)
+        self._discarded_rounds: int | None = 0  # None in a run that began without this count
         self._attributes: Mapping[str, Mapping[str, Any]] = {}  # of the strategies, as the checkpoint has them
         self._attacking_grid: AttackingGrid | None = None
         self._attack_state: Mapping[str, Any] = {}  # as the checkpoint has it
-        self._save_failed, self._model_checked, self._log_was_disabled = False, False, logger.disabled
-        if not self._has_checkpoint:
-            kept_checkpoints.move_kept_of_earlier_run(file)
-            logger.info("Each round is saved to %s", file)
-            return
-        saved = memory.load_state(file) if noise is None else _load_without_fallback(file)
-        with memory.as_checkpoint_error(file):
-            saved = upgrade_checkpoint(saved)
-            self.finished = int(saved["rounds"])
-            self.abandoned = kept_checkpoints.read_abandoned(saved)
-            self.suspect_history = kept_checkpoints.read_suspect_history(saved) or SuspectHistory()
-            self._discarded_rounds = saved.get(kept_checkpoints.DISCARDED)
+        self._save_failure = WarnOnce(logger.warning)
+        self._model_checked = False
+        self._log_was_disabled = logger.disabled
+        if has_checkpoint(self.file):
+            self._restore(folder.load(upgrade_checkpoint, is_private=noise is not None))
+        else:
+            logger.info("Each round is saved to %s", self.file)
+        self._lacks_first_save = folder.begin()
+        self.finished = folder.resumed_rounds
+        self._trail.abandoned = folder.abandoned
+        if folder.keeps_rounds:
+            self._trail.suspect_history = folder.suspects
+        self._warn_of_readmitted_nodes()
+
+    def _restore(self, saved: Mapping[str, Any]) -> None:
+        with as_checkpoint_error(self.file):
+            self._discarded_rounds = saved.get(DISCARDED)
             self.model = ArrayRecord({name: encode_array(values) for name, values in saved["model"].items()})
             self._metrics.load(saved)
-            settings.load(saved)
+            self._settings.load(saved)
             self._attributes = saved["strategy"]
             self._attack_state = saved.get("attack", {})
             self._restore_strategies()
-            set_state(saved["kept"])
-            if noise is not None:
-                noise.restore_accountant(saved["accountant"], file)
-        if get_notes is not None:
-            kept_checkpoints.keep_resumed_checkpoint(file, self.finished)
+            self._run.nodes.set_state(saved["kept"]["nodes"])
+            self._run.restore_state(self.strategy, saved["kept"]["memory"], self.file)
+            if self._noise is not None:
+                self._noise.restore_accountant(saved[ACCOUNTANT], self.file)
 
-    def warn_of_readmitted_nodes(self, excluded: Collection[int]) -> None:
+    def _warn_of_readmitted_nodes(self) -> None:
         """Warn if `exclude_nodes` lacks a node that the saved run excluded, or that its rollback was to exclude."""
-        ids = list(map(str, excluded))
-        readmitted = [node for node in self.suspect_history.excluded if node not in ids]
+        ids = list(map(str, self._trail.set_aside))
+        readmitted = [node for node in self._folder.suspects.excluded if node not in ids]
         if readmitted:
             logger.warning(
                 "the checkpoint records an exclusion of node %s, which now trains again. If that is not intended, stop "
@@ -156,9 +146,9 @@ class ResumableRun(Strategy):
         self._settings.record_config(config)
         if server_round > self.finished:
             self.model = arrays
-            if self._get_notes is not None and not self._has_checkpoint:
-                self._has_checkpoint = True
-                self._save_round(0)  # an attack may begin at once, and a new run would forget the spent privacy
+            if self._lacks_first_save:
+                self._lacks_first_save = False
+                self._save_round(0)
             messages = self.strategy.configure_train(server_round, arrays, config, grid)
             self._settings.record_config(config)
             return messages
@@ -167,7 +157,7 @@ class ResumableRun(Strategy):
             if name := _find_mismatched_array(arrays, self.model):
                 raise FederationError(f"{self.file} holds another model (array {name!r} differs): use another folder")
             self._log_resumption()
-            with memory.as_checkpoint_error(self.file):
+            with as_checkpoint_error(self.file):
                 self._trail.restore(self._metrics.pop_audits(), self.file)
             logger.disabled = True  # Flower would log each finished round again
             self._restore_strategies()  # the strategy's own loop may have set them for a new run
@@ -244,40 +234,27 @@ class ResumableRun(Strategy):
             "rounds": server_round,
             "model": {name: array.numpy() for name, array in self.model.items()},
             "strategy": {str(index): state.collect_changes() for index, state in enumerate(self._states)},
-            "kept": self.get_state(),
-            "accountant": None if self._noise is None else self._noise.dump_accountant(),
+            "kept": {"nodes": self._run.nodes.get_state(), "memory": self._run.collect_state(self.strategy)},
+            ACCOUNTANT: None if self._noise is None else self._noise.dump_accountant(),
         }
         if self._discarded_rounds is not None:
-            state[kept_checkpoints.DISCARDED] = self._discarded_rounds
+            state[DISCARDED] = self._discarded_rounds
         if self._attacking_grid is not None and (attack_state := self._attacking_grid._get_attack_state()):
             state["attack"] = attack_state
-        if self._get_notes is not None:
-            state |= self._get_notes()
+        if self._folder.keeps_rounds:
+            state |= self._run.make_checkpoint_notes(self.strategy)
+        state |= self._settings.store()
+        if self._noise is None:
+            with self._save_failure.catch(CheckpointError):
+                self._folder.save(state, self._metrics.store)
+            return
         try:
-            memory.save_state(self.file, state | self._settings.store() | self._metrics.store())
+            self._folder.save(state, self._metrics.store)
         except CheckpointError as error:
-            if self._noise is not None:
-                raise CheckpointError(
-                    f"round {server_round} is not saved, so its model is not sent: a resumed run would not count its "
-                    f"epsilon. Fix this and start the run again: {error}"
-                ) from None
-            if not self._save_failed:
-                logger.warning("round %d is not saved: %s; the training continues", server_round, error)
-            self._save_failed = True
-        else:
-            self._save_failed = False
-            if self._get_notes is not None:
-                self._keep_round(server_round)
-
-    def _keep_round(self, server_round: int) -> None:
-        try:
-            kept_checkpoints.keep_checkpoint(self.file, server_round)
-        except CheckpointError as error:
-            if not self._keep_failed:
-                logger.warning("%s; the training continues", error)
-            self._keep_failed = True
-        else:
-            self._keep_failed = False
+            raise CheckpointError(
+                f"round {server_round} is not saved, so its model is not sent: a resumed run would not count its "
+                f"epsilon. Fix this and start the run again: {error}"
+            ) from None
 
     def _restore_strategies(self) -> None:
         """Set the attributes of the strategies as they were after the last finished round."""
@@ -285,14 +262,11 @@ class ResumableRun(Strategy):
             self._states[int(index)].restore(attributes)
 
 
-def _load_without_fallback(file: Path) -> dict[str, Any]:
-    """Return the checkpoint itself, and never the one before it, which lacks the epsilon of a round."""
-    try:
-        return memory.read_state_file(file)
-    except NewerFormat:
-        raise
-    except CheckpointError as error:
-        raise CheckpointError(f"{error}; an earlier one would count too little epsilon: restore this file") from None
+def _describe_options(robust: Robust, run: RobustRun) -> dict[str, Any]:
+    rule = robust.rule
+    options: dict[str, Any] = {"aggregator": str(rule.aggregator), "f": rule.f, "fraction": rule.fraction}
+    options |= {name: sorted(nodes) for name, nodes in run.get_node_options().items()}
+    return options | {"examples_cap": robust.examples_cap, "server_loss": rule.has_validation}
 
 
 def _find_mismatched_array(initial: ArrayRecord, saved: ArrayRecord) -> str:

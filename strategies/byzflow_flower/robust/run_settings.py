@@ -8,7 +8,7 @@ from inspect import signature
 from pathlib import Path
 from typing import Any
 
-from byzflow.common.run_folder import check_same_settings
+from byzflow.checkpoints.run_folder import check_same_settings
 
 MAX_TEXT_CHARS = 80
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from contextlib import closing
+from collections.abc import Callable
+from contextlib import closing, nullcontext
 from functools import partial
 from logging import getLogger
-from pathlib import Path
 from statistics import mode
 from typing import TYPE_CHECKING, Any
 
@@ -18,16 +17,15 @@ from flwr.serverapp.strategy import Result, Strategy
 from byzflow.aggregation.choice import DEFAULT_NUM_ROUNDS
 from byzflow.aggregation.loss_calls import LossCalls
 from byzflow.aggregation.server_loss import measure_loss
-from byzflow.common.run_folder import lock_checkpoint
+from byzflow.checkpoints.run_folder import RunFolder
 from byzflow.errors import FederationError
 from byzflow_flower.audit.round_audit import CLIENT_ERROR
 from byzflow_flower.robust.checkpoint import ResumableRun
 from byzflow_flower.robust.log_filter import log_verdict_after
 from byzflow_flower.robust.run import RobustRun
-from byzflow_flower.robust.run_settings import RunSettings
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.waiting import Sampling
-from byzflow_flower.robust.wrapping import list_nested_strategies, wrap_with_outer_steps
+from byzflow_flower.robust.wrapping import wrap_with_outer_steps
 
 if TYPE_CHECKING:
     from byzflow_flower.robust.strategy import Robust
@@ -45,13 +43,18 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
         run.make_node_check(robust.rule).check_fixed_grid(Sampling(robust.strategy, "train", "nodes"), grid)
     prepare_loop = partial(_prepare_flower_loop, robust, run, knows_rounds=rounds is not None)
     earlier_rounds = len(run.trail.training)
-    with lock_checkpoint(run.checkpoint), log_verdict_after(run.trail), call.share_timeout(), closing(run):
+    folder = None
+    if run.checkpoint is not None:
+        folder = RunFolder(run.checkpoint, getLogger("flwr").warning, keeps_rounds=bool(run.trail.kept_folder))
+    lock = nullcontext() if folder is None else folder.lock
+    with lock, log_verdict_after(run.trail), call.share_timeout(), closing(run):
         run.stragglers.watches_run = True
         for argument in (*call.args, *call.kwargs.values()):  # a strategy's own loop may have another name for it
             if argument is grid or isinstance(argument, Grid):
                 _attach_grace(robust, run, argument)
-        if run.checkpoint is not None:
-            with closing(_open_checkpoint(robust, run, run.checkpoint)) as steps:
+        if folder is not None:
+            with closing(ResumableRun(robust, run, folder)) as steps:
+                run.resumable = steps
                 steps.prepare_call(call)
                 result = wrap_with_outer_steps(robust.strategy, steps, prepare_loop).start(*call.args, **call.kwargs)
         elif type(robust.strategy).start is Strategy.start:
@@ -126,31 +129,3 @@ def _prepare_flower_loop(robust: Robust, run: RobustRun, call: StartCall, knows_
         run.trail.last_round = call.get_argument("num_rounds")
     if run.resumable is not None:
         run.resumable.prepare_call(call)
-
-
-def _open_checkpoint(robust: Robust, run: RobustRun, file: Path) -> ResumableRun:
-    """Return the steps that resume after the last round in `file`, and save each further round there."""
-    if run.resumable is not None:
-        raise FederationError(f"{file} holds one run: make another Robust, with another folder, for the next one")
-
-    def get_state() -> dict[str, Any]:
-        return {"nodes": run.nodes.get_state(), "memory": run.collect_state(robust)}
-
-    def set_state(state: Mapping[str, Any]) -> None:
-        run.nodes.set_state(state["nodes"])
-        run.restore_state(robust, state["memory"], file)
-
-    get_notes = partial(run.make_checkpoint_notes, robust) if run.trail.kept_folder else None
-    rule = robust.rule
-    options: dict[str, Any] = {"aggregator": str(rule.aggregator), "f": rule.f, "fraction": rule.fraction}
-    options |= {name: sorted(nodes) for name, nodes in run.get_node_options().items()}
-    options |= {"examples_cap": robust.examples_cap, "server_loss": rule.has_validation}
-    settings = RunSettings(options, list_nested_strategies(robust.strategy))
-    run.resumable = ResumableRun(
-        robust, file, run.trail, settings, get_state, set_state, run.aggregator.noise, get_notes
-    )
-    run.trail.abandoned = run.resumable.abandoned
-    run.resumable.warn_of_readmitted_nodes(run.trail.set_aside)
-    if run.trail.kept_folder:
-        run.trail.suspect_history = run.resumable.suspect_history
-    return run.resumable

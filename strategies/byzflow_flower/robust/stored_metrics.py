@@ -6,12 +6,11 @@ import json
 from collections.abc import Mapping
 from contextlib import suppress
 from logging import getLogger
-from pathlib import Path
 from typing import Any
 
 from flwr.app import MetricRecord
 
-from byzflow.aggregation.history_file import EARLIER, MAX_HELD_BYTES, MAX_HELD_ROUNDS, HistoryFile
+from byzflow.checkpoints.history_file import EARLIER, HistoryFile
 
 logger = getLogger("flwr")  # Flower's own
 TRAIN, EVALUATE, SERVER = "train", "evaluate", "server"
@@ -21,10 +20,10 @@ ByKind = dict[str, dict[int, dict[str, Any]]]
 
 
 class StoredMetrics:
-    """The metrics by kind and round, for the checkpoint at this path."""
+    """The metrics by kind and round, for the checkpoint with this history."""
 
-    def __init__(self, checkpoint: Path) -> None:
-        self._file = HistoryFile(checkpoint)
+    def __init__(self, file: HistoryFile) -> None:
+        self._file = file
         self._all: ByKind = {kind: {} for kind in KINDS}
         self._latest: ByKind = {kind: {} for kind in KINDS}  # those that the file lacks
 
@@ -52,7 +51,7 @@ class StoredMetrics:
     def store(self) -> dict[str, Any]:
         """Return the entries of a checkpoint. Raises NotWritten."""
         text = json.dumps(self._latest)
-        if max(map(len, self._latest.values())) > MAX_HELD_ROUNDS or len(text) > MAX_HELD_BYTES:
+        if self._file.is_due(max(map(len, self._latest.values())), len(text)):
             self._file.append_lines([text])
             self._latest = {kind: {} for kind in KINDS}
             text = "{}"
@@ -65,18 +64,17 @@ class StoredMetrics:
         _merge_metrics(saved["metrics"], self._all, self._latest)
 
     def _load_history(self, earlier: Mapping[str, Any]) -> None:
-        data, is_whole = self._file.read_part(earlier)
+        lines, is_whole = self._file.read_lines(earlier)
         if is_whole:
-            for line in data.splitlines():
+            for line in lines:
                 _merge_metrics(line, self._all)
             return
         logger.warning(
             "%s is missing or damaged: the run continues, but lacks metrics of early rounds", self._file.path
         )
-        if len(data) < earlier["bytes"]:  # it is cut short; else it may be the whole file of another run
-            with suppress(ValueError, TypeError, LookupError, AttributeError, RecursionError):
-                for line in data.splitlines():
-                    _merge_metrics(line, self._all, self._latest)
+        with suppress(ValueError, TypeError, LookupError, AttributeError, RecursionError):
+            for line in lines:
+                _merge_metrics(line, self._all, self._latest)
 
 
 def _merge_metrics(text: str | bytes, *targets: ByKind) -> None:

@@ -44,19 +44,28 @@ class HistoryFile:
             return {}
         return {EARLIER: {"rounds": self.lines, "bytes": self._bytes, "sha256": self._digest.hexdigest()}}
 
-    def read_part(self, earlier: Mapping[str, Any]) -> tuple[bytes, bool]:
-        """Return the part to which a checkpoint refers, and whether it is whole. New lines follow a whole part."""
+    def is_due(self, held_rounds: int, held_bytes: int) -> bool:
+        """Return whether a checkpoint holds so much that its rounds move to this file."""
+        return held_rounds > MAX_HELD_ROUNDS or held_bytes > MAX_HELD_BYTES
+
+    def read_lines(self, earlier: Mapping[str, Any]) -> tuple[list[bytes], bool]:
+        """Return the lines to which a checkpoint refers, and whether they are whole. New lines follow whole ones.
+
+        A file that is cut short gives what it has. Other damage gives nothing, as it may be the file of another run.
+        """
         try:
             data = self.path.read_bytes()[: earlier["bytes"]]
         except OSError:
             data = b""
         digest = hashlib.sha256(data)
         self._is_damaged = digest.hexdigest() != earlier["sha256"]
-        if not self._is_damaged:
-            self.lines = data.count(b"\n")
-            self._bytes = len(data)
-            self._digest = digest
-        return data, not self._is_damaged
+        if self._is_damaged:
+            is_cut = len(data) < earlier["bytes"]
+            return data.splitlines() if is_cut else [], False
+        self.lines = data.count(b"\n")
+        self._bytes = len(data)
+        self._digest = digest
+        return data.splitlines(), True
 
     def append_lines(self, lines: Sequence[str]) -> None:
         """Add lines, and wait until they are on the disk. Raises NotWritten."""

@@ -1,0 +1,113 @@
+"""A new folder that resumes from a kept round of a run."""
+
+from __future__ import annotations
+
+import filecmp
+import os
+import shutil
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from byzflow.aggregation.state import as_checkpoint_error, load_state, read_state_file, save_state
+from byzflow.checkpoints.history_file import EARLIER, get_history_path
+from byzflow.checkpoints.run_folder import (
+    ABANDONED,
+    ACCOUNTANT,
+    DISCARDED,
+    NOTES,
+    SUSPECT_HISTORY,
+    get_kept_folder,
+    list_kept_rounds,
+    load_without_fallback,
+    read_abandoned,
+    read_suspect_history,
+)
+from byzflow.common.output_files import link_or_copy, replace_file
+from byzflow.common.system import sync_folder
+from byzflow.errors import CheckpointError, NotWritten
+from byzflow.upgrade.servers import infer_trained_more
+from byzflow.verdicts.suspect_history import SuspectHistory
+
+
+def has_privacy(saved: Mapping[str, Any]) -> bool:
+    return bool(saved.get(ACCOUNTANT) or _find_own_accountants(saved))
+
+
+def rewind_run(checkpoint: Path, rounds: int, folder: Path, suspects: SuspectHistory | None = None) -> None:
+    """Make a folder that resumes after a kept round, with the privacy that the whole run has spent.
+
+    `suspects` is the history of the whole run. The new folder keeps what still holds of it.
+    No existing file changes, and the folder appears as a whole or not at all. Raises CheckpointError.
+    """
+    if os.path.lexists(folder) and (not folder.is_dir() or any(folder.iterdir())):
+        raise CheckpointError(f"{folder} exists already: name a new folder with --to")
+    kept = list_kept_rounds(checkpoint)
+    saved, newest = read_state_file(kept[rounds]), load_state(checkpoint)
+    with as_checkpoint_error(checkpoint):
+        if has_privacy(newest):
+            _check_newest_budget(checkpoint, folder)
+            saved[ACCOUNTANT] = newest.get(ACCOUNTANT)
+            for (layer, name), accountant in _find_own_accountants(newest).items():
+                saved["strategy"][layer][name] = accountant
+        saved[ABANDONED] = {"first": rounds + 1, "last": max([int(newest["rounds"]), *read_abandoned(newest)])}
+        if DISCARDED in newest:
+            saved[DISCARDED] = _count_trained_rounds(newest) - rounds
+        if suspects is not None:
+            earlier = read_suspect_history(saved) or SuspectHistory()
+            earlier.suspects |= suspects.select_involved(rounds)
+            earlier.excluded = suspects.list_exclusions()
+            saved.setdefault(NOTES, {})[SUSPECT_HISTORY] = earlier.to_json()
+        history_bytes = int(saved[EARLIER]["bytes"]) if EARLIER in saved else 0
+    unfinished = folder.with_name(f".{folder.name}.rewinding")  # a fixed name: it replaces that of a killed process
+    file = unfinished / checkpoint.name
+    try:
+        shutil.rmtree(unfinished, ignore_errors=True)
+        get_kept_folder(file).mkdir(parents=True)
+        for number in kept:
+            if number <= rounds:
+                link_or_copy(kept[number], get_kept_folder(file) / kept[number].name)
+        if history_bytes and (history := get_history_path(checkpoint)).exists():
+            start = history.read_bytes()[:history_bytes]
+            replace_file(get_history_path(file), start, is_private=True)  # no link: the new run appends
+        save_state(file, saved)
+        with suppress(FileNotFoundError):
+            folder.rmdir()
+        unfinished.rename(folder)
+    except (OSError, NotWritten) as error:
+        raise NotWritten(f"{folder} was not made, and {checkpoint.parent} is unchanged: {error}") from None
+    finally:
+        shutil.rmtree(unfinished, ignore_errors=True)
+    sync_folder(folder.parent)
+
+
+def _find_own_accountants(saved: Mapping[str, Any]) -> dict[tuple[str, str], Any]:
+    """Return the saved attributes of a Flower app's own strategies that are named as accountants."""
+    layers = saved.get("strategy", {}).items()
+    return {(layer, name): value for layer, values in layers for name, value in values.items() if ACCOUNTANT in name}
+
+
+def _check_newest_budget(checkpoint: Path, target: Path) -> None:
+    """Raise CheckpointError if the checkpoint lacks spent privacy: it is damaged, or a folder beside it went on."""
+    newest = load_without_fallback(checkpoint)
+    first = next(iter(list_kept_rounds(checkpoint).values()))  # all folders of a run share it
+    for parent in {checkpoint.parent.parent, target.parent}:
+        for other in parent.glob(f"*/{checkpoint.name}"):
+            twin = get_kept_folder(other) / first.name
+            with suppress(OSError):  # another run, or the folder of another user
+                if filecmp.cmp(first, twin, shallow=False) and _has_trained_more(load_state(other), newest):
+                    raise CheckpointError(
+                        f"{other.parent} continues this run, and has spent more privacy: go back from that folder"
+                    )
+
+
+def _count_trained_rounds(saved: Mapping[str, Any]) -> int:
+    return int(saved["rounds"]) + int(saved[DISCARDED])
+
+
+def _has_trained_more(other: Mapping[str, Any], own: Mapping[str, Any]) -> bool:
+    """Compare two checkpoints of one run by their content. A copy of a folder has other file times."""
+    if DISCARDED in other and DISCARDED in own:
+        return _count_trained_rounds(other) > _count_trained_rounds(own)
+    return infer_trained_more(other, own)
