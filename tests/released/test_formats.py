@@ -29,8 +29,8 @@ from byzflow.learning.description.schema import Description
 from byzflow.learning.trained_model import load_model, read_model_file
 from byzflow.ledger import Ledger, read_entries
 from byzflow.upgrade.checkpoints import upgrade_checkpoint
-from byzflow_flower.audit import file as audit_file
 from byzflow_flower.audit.round_audit import RoundAudit
+from tests.flower.audit_files import append_audit, read_audits
 from tests.released.releases import FOLDER, import_program
 
 STORED = FOLDER / "843d8bb" / "stored"
@@ -92,7 +92,7 @@ def write_checkpoint(file: Path) -> None:
 
 
 def write_audit(file: Path) -> None:
-    audit_file.append_lines(file, [audit_file.encode_audit(RoundAudit(1, "median", {1: 0.5}))])
+    append_audit(file, RoundAudit(1, "median", {1: 0.5}))
 
 
 def write_ledger(file: Path) -> None:
@@ -109,7 +109,7 @@ def write_rounds(file: Path) -> None:
     ("write", "readers", "newest"),
     [
         (write_checkpoint, [memory.load_state], formats.CHECKPOINT),
-        (write_audit, [audit_file.read_audits], formats.AUDIT),
+        (write_audit, [read_audits], formats.AUDIT),
         (write_ledger, [lambda file: list(read_entries(file)), lambda file: Ledger(file, "a").close()], formats.LEDGER),
         (write_rounds, [render_run_page, lambda file: RoundFile(file, done=1).close()], formats.ROUNDS),
     ],
@@ -200,7 +200,7 @@ def test_the_manual_has_the_formats_of_this_version() -> None:
         "models": "MODEL",
         "data schemas": "DESCRIPTION",
     }
-    page = (ROOT / "docs" / "formats.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "compatibility.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| ([\w ,]+) \| (\d+) \|", page, re.MULTILINE)
     table = {constants[kind]: int(number) for kinds, number in rows for kind in kinds.split(", ")}
     assert table == {name: number for name, number in vars(formats).items() if name.isupper()}
