@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
 from byzflow.records.record import RoundRecord
@@ -17,12 +18,13 @@ SHARED_FIELDS = ("sizes", "suspects", "unusual", "abandoned", "kept_folder", "ti
 RECORD_FIELDS = ("rejected", "problem", "metrics", "seconds", "solver", "sites")
 AUDIT_FIELDS = ("weights", "departed", "set_aside", "unmatched_exclusions", "joined", "losses", "examples")
 """A `Round` takes these from both kinds of record, from a `RoundRecord`, and from a `RoundAudit`."""
+_name_node = lru_cache(maxsize=1 << 16)(name_node)  # so that all rounds share one text for a name
 
 
-def convert_run(records: Iterable[RoundRecord | RoundAudit]) -> list[Round]:
-    """Return the rounds of training of one run, each with the evaluation that follows it."""
-    rounds: dict[int, Round] = {}
-    latest = None
+def convert_run(records: Iterable[RoundRecord | RoundAudit], earlier: Sequence[Round] = ()) -> list[Round]:
+    """Return the rounds of training of one run after its `earlier` ones, each with the evaluation that follows it."""
+    rounds = {round.number: round for round in earlier}
+    latest = earlier[-1] if earlier else None
     for record in records:
         if isinstance(record, RoundRecord) or record.step == "train":
             latest = share_tables(latest, convert_record(record))
@@ -42,9 +44,9 @@ def convert_record(record: RoundRecord | RoundAudit) -> Round:
     for key in (*FIELDS_WITH_NAMES, "node_ids"):
         nodes = fields.get(key)
         if isinstance(nodes, Mapping):
-            fields[key] = {name_node(node, names.get(str(node))): value for node, value in nodes.items()}
+            fields[key] = {_name_node(node, names.get(str(node))): value for node, value in nodes.items()}
         elif nodes is not None:
-            fields[key] = [name_node(node, names.get(str(node))) for node in nodes]
+            fields[key] = [_name_node(node, names.get(str(node))) for node in nodes]
     return upgrade_round(Round(**fields))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import replace
 from os import PathLike
 from pathlib import Path
@@ -21,27 +21,31 @@ MAX_START_BYTES = 256
 
 
 class RunFile(RecordFile):
-    """One run of a file: the last, unless `select_run` chooses another."""
+    """One run of a file: the last, unless `run_index` selects another."""
 
-    _run_index = -1
-    _rounds: list[Round] | None = None
-
-    def _clear(self) -> None:
-        super()._clear()
-        self._rounds = None
-
-    def add_lines(self, lines: Iterable[str]) -> None:
-        self._rounds = None
-        super().add_lines(lines)
+    run_index = -1
+    _converted: Sequence[Record] = ()
+    _rounds_by_id: Sequence[Round] = ()
+    _rounds: Sequence[Round] = ()
 
     @property
     def records(self) -> list[Record]:
-        return self.runs[self._run_index] if self.runs else []
+        return self.runs[self.run_index] if self.runs else []
 
     @property
-    def rounds(self) -> list[Round]:
-        if self._rounds is None:
-            self._rounds = list(map(convert_fault, self.faults)) or apply_latest_names(convert_run(self.records))
+    def rounds(self) -> Sequence[Round]:
+        """The rounds of the run, with one name for each site. Of a file that grows, only new records are converted."""
+        if self.faults:
+            return list(map(convert_fault, self.faults))
+        records = self.records
+        num_kept = len(self._converted)
+        if num_kept > len(records) or (num_kept and records[num_kept - 1] is not self._converted[-1]):
+            num_kept = 0  # a restart has replaced them
+            self._rounds_by_id = self._rounds = self._converted = ()
+        if num_kept < len(records):
+            self._rounds_by_id = convert_run(records[num_kept:], self._rounds_by_id)
+            self._rounds = apply_latest_names(self._rounds_by_id)
+            self._converted = list(records)
         return self._rounds
 
     def read_all(self) -> None:
@@ -60,10 +64,6 @@ class RunFile(RecordFile):
             return verdict
         note = f"The file holds {len(self.runs)} runs, and this is the last one."
         return replace(verdict, training={**verdict.training, "earlier runs": note})
-
-    def select_run(self, index: int) -> None:
-        self._run_index = index
-        self._rounds = None
 
 
 def is_run_file(path: Path) -> bool:

@@ -161,6 +161,20 @@ def test_each_file_of_a_release_has_a_page(path):
     assert file.judge() == byzflow.make_verdict(path)
 
 
+@pytest.mark.parametrize("name", ["stored_auto/audit.jsonl", "stored_validation/flower.jsonl"])
+def test_a_file_that_is_read_line_by_line_gives_the_rounds_of_its_whole(tmp_path, name):
+    """The first file has a rollback, and the second has evaluations. Each run is written twice."""
+    path = tmp_path / "audit.jsonl"
+    growing = RunFile(path)
+    for line in 2 * (RELEASED / "0.15.0" / "meanings" / name).read_bytes().splitlines(keepends=True):
+        with path.open("ab") as file:
+            file.write(line)
+        growing.read_new()
+        whole = RunFile(path)
+        whole.read_all()
+        assert growing.rounds == whole.rounds
+
+
 @pytest.mark.parametrize("copies", [1, 2])
 @pytest.mark.parametrize("name", ["7c9663f/flower/audit.jsonl", "0.15.0/meanings/stored_validation/flower.jsonl"])
 def test_audit_and_report_agree_about_a_file(tmp_path, name, copies):

@@ -53,7 +53,7 @@ def command(file: Path, number: int | None, plot: Path | None, as_json: bool) ->
     num_runs = len(run.runs)
     if number is not None and not 1 <= number <= num_runs:
         raise ByzflowError(f"{file} holds {num_runs} runs: --run must be 1 to {num_runs}, got {number}")
-    run.select_run((number or num_runs) - 1)
+    run.run_index = (number or num_runs) - 1
     verdict = run.judge()
     if verdict is None:
         raise ByzflowError(f"{file} holds no round of training in this run")
