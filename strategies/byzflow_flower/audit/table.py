@@ -46,7 +46,7 @@ class NodeAudit:
 
 def join_nodes(audits: Sequence[RoundAudit], rounds: Sequence[Round]) -> list[RoundAudit]:
     """Return the audits of these rounds with the latest id of each site that the verdict counts once."""
-    sites = {}
+    sites: dict[int, str] = {}
     for audit, joined in zip(audits, join_reported_ids(rounds), strict=True):
         sites |= dict(zip(list_participants(audit), joined.participants, strict=False))
     latest = {site: node for node, site in sites.items()}
