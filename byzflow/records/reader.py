@@ -155,7 +155,8 @@ class RecordFile:
 def _parse_round(line: Line) -> RoundRecord:
     sites = {node: _restore_nan(metrics) for node, metrics in line.get("sites", {}).items()}
     metrics = _restore_nan(line.get("metrics", {}))
-    return msgspec.convert({"seconds": 0.0, "connected": (), **line, "metrics": metrics, "sites": sites}, RoundRecord)
+    fields = {"seconds": 0.0, "connected": (), **line, "metrics": metrics, "sites": sites}
+    return msgspec.convert(fields, RoundRecord, strict=False)  # a NumPy number is written as a text
 
 
 def _restore_nan(metrics: Mapping[str, float | None]) -> dict[str, float]:

@@ -227,14 +227,17 @@ class RoundAudit:
         data = upgrade_audit(data)
         if REMOVED in data:
             warnings.warn(SHORTENED, stacklevel=2)
-        fields = {**data, **_convert_ids(data, int), "server_round": data["round"], "step": data["step"]}
+        fields = {**data, **_convert_ids(data, int), "step": data["step"]}
+        fields |= {"server_round": int(data["round"]), "votes": int(data["votes"])}  # they may be NumPy's
         fields["rejected"] = [{**entry, "node_id": int(entry["node"])} for entry in data["rejected"]]
         for column, name in COLUMNS.items():
             values = {int(node): figures[column] for node, figures in data["nodes"].items() if column in figures}
-            fields[name] = {node: math.nan if value is None else value for node, value in values.items()}
-        fields["self_reported_medians"] = medians = dict(data.get("self_reported_medians", ()))
+            fields[name] = {node: math.nan if value is None else float(value) for node, value in values.items()}
+        fields["model_metrics"] = {name: float(value) for name, value in data.get("model_metrics", {}).items()}
+        medians = {name: float(value) for name, value in data.get("self_reported_medians", ())}
+        fields["self_reported_medians"] = medians
         fields["self_reported"] = {
-            node: {name: value for name, value in zip(medians, values, strict=True) if value is not None}
+            node: {name: float(value) for name, value in zip(medians, values, strict=True) if value is not None}
             for node, values in fields.get("self_reported", {}).items()
         }
         return msgspec.convert(fields, cls)

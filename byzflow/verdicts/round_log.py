@@ -36,6 +36,14 @@ class LoggedFindings:
     def _failures(self) -> set[str]:
         return set()
 
+    def state_dict(self) -> dict[str, Any]:
+        return {"named": set(self._named), "failures": set(self._failures), "next_check": self._next_check}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._named = set(state["named"])
+        self._failures = set(state["failures"])
+        self._next_check = state["next_check"]
+
     def _start_weight_check(self, num_rounds: int) -> bool:
         """Return whether a check is due. The intervals grow, so that the time stays linear in the rounds."""
         if num_rounds < self._next_check:
@@ -109,20 +117,12 @@ class RoundLog(LoggedFindings):
             self.rounds = rounds if rounds and rounds[-1].number == done else []
 
     def state_dict(self) -> dict[str, Any]:
-        return {
-            "rounds": [dict(vars(round)) for round in self.rounds],
-            "named": set(self._named),
-            "failures": set(self._failures),
-            "next_check": self._next_check,
-            "problems": self._num_problems,
-            "file_size": self.file_size,
-        }
+        rounds = [dict(vars(round)) for round in self.rounds]
+        return super().state_dict() | {"rounds": rounds, "problems": self._num_problems, "file_size": self.file_size}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
         self.rounds = [Round(**fields) for fields in state["rounds"]]
-        self._named = set(state["named"])
-        self._failures = set(state["failures"])
-        self._next_check = state["next_check"]
         self._num_problems = state["problems"]
         if self.writer is not None:
             self.writer.resume(state["file_size"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import re
 import sys
 from pathlib import Path
@@ -15,6 +16,8 @@ import byzflow
 from byzflow.errors import ByzflowError
 from byzflow_flower import AttackedGrid, Rejection, Robust, RoundAudit
 from byzflow_flower.audit.reputation import Reputation
+from byzflow_flower.audit.trail import AuditTrail
+from byzflow_flower.robust.strategy import get_run
 from tests.flower.audit_files import append_audit, read_audits, read_runs
 from tests.flower.faulty_clients import raise_connection_error, reply_with_far_model, reply_with_wrong_keys
 from tests.flower.federation import (
@@ -246,6 +249,24 @@ def test_the_audit_file_round_trips(tmp_path: Path) -> None:
     first, second = read_runs(path)
     assert len(first) == 6
     assert [audit for audit in second if audit.step == "train"] == again.audit
+
+
+def test_the_state_of_a_trail_has_all_that_it_remembers(tmp_path: Path) -> None:
+    robust = Robust(FedAvg(), f=2, audit_file=tmp_path / "audit.jsonl", exclude_after=2)
+    hostile = {0: make_client(raise_connection_error), 3: make_client(reply_with_wrong_keys)}
+    run_strategy(robust, make_grid(hostile=hostile), 3)
+    trail = get_run(robust).trail
+    restored = AuditTrail(None, None, None)
+    restored.load_state_dict(pickle.loads(pickle.dumps(trail.state_dict())))
+    for name in vars(trail).keys() - {"_changes", "_written_reputation"}:  # so the next line is whole
+        assert getattr(restored, name) == getattr(trail, name), name
+    assert restored.state_dict() == trail.state_dict()
+    assert restored.judge_run() == trail.judge_run()
+
+
+def test_numpy_numbers_survive_as_dict() -> None:
+    audit = RoundAudit(np.int64(1), "mean", {2: np.float32(0.5)}, votes=np.int64(1), model_metrics={"a": np.float64(1)})
+    assert RoundAudit.of_dict(audit.as_dict()) == audit
 
 
 def test_a_line_that_a_crash_cut_off_is_left_out_and_other_damage_is_named(tmp_path: Path) -> None:

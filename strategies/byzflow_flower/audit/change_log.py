@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from logging import INFO, WARNING, getLogger
+from typing import Any
 
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.common.name_lists import join_names
@@ -35,6 +36,16 @@ class ChangeLog(LoggedFindings):
         self._repeats = LogBackoff()
         self._reasons: dict[tuple[str, int], str] = {}  # by step and node, if its last reply was rejected
         self._silences: Counter[tuple[str, int]] = Counter()  # by step and node: unanswered requests in a row
+
+    def state_dict(self) -> dict[str, Any]:
+        own = {"reasons": dict(self._reasons), "silences": dict(self._silences), "repeats": vars(self._repeats)}
+        return super().state_dict() | own
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
+        self._reasons = dict(state["reasons"])
+        self._silences = Counter(state["silences"])
+        vars(self._repeats).update(state["repeats"])
 
     def log_replies(self, audit: RoundAudit, asked: Collection[int], names: Mapping[int, str]) -> None:
         """Log each node that is rejected for a new reason, and each that is accepted again.

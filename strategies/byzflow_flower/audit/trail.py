@@ -13,6 +13,8 @@ from logging import INFO, WARNING, getLogger
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from byzflow.common.output_files import prepare_audit_file
 from byzflow.errors import ByzflowError
 from byzflow.records.reader import RecordFile, Runs
@@ -37,6 +39,13 @@ UNCHANGED = (
     "The clients' updates never changed the model. "
     "Next: check that the clients send their trained weights, and that your strategy uses the replies."
 )
+PUBLIC_STATE = (
+    *("training", "evaluation", "restored", "members", "set_aside", "abandoned", "kept_folder", "names", "client_ids"),
+    *("claimed_names", "last_round", "unchanged_rounds"),
+)
+PRIVATE_STATE = ("exclude_after", "file", "earlier_evaluations", "server_metrics", "last_line")
+STATE_ATTRIBUTES = {key: key for key in PUBLIC_STATE} | {key: f"_{key}" for key in PRIVATE_STATE}
+"""The attribute for each key of a state that is stored as it is. A key must not change."""
 
 
 class AuditTrail:
@@ -88,6 +97,25 @@ class AuditTrail:
         vars(self).update(state)
         if (folder := vars(self).pop("board folder", None)) is not None:
             self._board = _open_tensorboard(folder)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return built-in types and public classes. The lists of audits are no copies: an app may hold them too."""
+        return {key: getattr(self, name) for key, name in STATE_ATTRIBUTES.items()} | {
+            "changes": self._changes.state_dict(),
+            "reputation": vars(self.reputation),
+            "kept_reports": {node: report._asdict() for node, report in self._kept_reports.items()},
+            "suspect_history": msgspec.to_builtins(self.suspect_history),
+            "board_folder": None if self._board is None else self._board.get_logdir(),
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        for key, name in STATE_ATTRIBUTES.items():
+            setattr(self, name, state[key])
+        self._changes.load_state_dict(state["changes"])
+        self.reputation = Reputation(**state["reputation"])
+        self._kept_reports = {node: Evaluation(**report) for node, report in state["kept_reports"].items()}
+        self.suspect_history = msgspec.convert(state["suspect_history"], SuspectHistory | None)
+        self._board = None if state["board_folder"] is None else _open_tensorboard(state["board_folder"])
 
     @cached_property
     def _kept_reports(self) -> dict[int, Evaluation]:
