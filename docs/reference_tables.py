@@ -168,7 +168,7 @@ def format_option(option: click.Option) -> str:
     return f"* `{usage}`: {' '.join(filter(None, said))}"
 
 
-def format_command(path: str, command: click.Command, depth: int) -> Iterator[str]:
+def format_command(path: str, command: click.Command, depth: int, has_options: bool = True) -> Iterator[str]:
     """Yield the paragraphs about a command: usage, help and options. The commands below it follow."""
     words = [path, "COMMAND"] if isinstance(command, click.Group) else [path]
     for each in command.params:
@@ -183,20 +183,20 @@ def format_command(path: str, command: click.Command, depth: int) -> Iterator[st
             yield f"```text\n{code}\n```"
         else:
             yield escape_prose(paragraph)
-    yield "\n".join(
-        format_option(each) for each in command.params if isinstance(each, click.Option) and not each.hidden
-    )
+    if has_options:
+        options = (each for each in command.params if isinstance(each, click.Option) and not each.hidden)
+        yield "\n".join(map(format_option, options))
     below = load_commands(command.entry_points) if isinstance(command, Commands) else getattr(command, "commands", {})
     for name in sorted(below):
         if not below[name].hidden:
-            yield from format_command(f"{path} {name}", below[name], depth + 1)
+            yield from format_command(f"{path} {name}", below[name], depth + 1, has_options)
 
 
 def format_commands(argument: str, linked: bool) -> Iterator[str]:
-    """Yield the paragraphs about all commands, in the order of `byzflow --help`."""
+    """Yield the paragraphs about all commands, in the order of `byzflow --help`. Their own pages have the options."""
     commands, order = load_commands(), [name for names in HELP_SECTIONS.values() for name in names]
     for name in sorted(commands, key=order.index):
-        heading, usage, *rest = format_command(f"byzflow {name}", commands[name], 2)
+        heading, usage, *rest = format_command(f"byzflow {name}", commands[name], 2, has_options=False)
         yield from (heading, f"[{usage}](commands/{name}.md)" if linked else usage, *rest)
 
 

@@ -34,10 +34,8 @@ TASKS = draw_tasks("all", drawn.KNOWN_SEED)
 BACKDOOR_TASKS = draw_tasks("backdoors", drawn.KNOWN_SEED)
 SCREENED = ADVISED["fixed f"]
 VETTED = drawn.KNOWN_VETTED + drawn.SUFFIXES[WITHOUT_F]
-EXAMINED = [SCREENED, VETTED, ADVISED["gossip"]]
-"""The aggregators whose weaknesses the page lists."""
-VERDICT_HEADERS = "| verdict with |", "| healthy runs with a suspect"
-"""They start the report's tables of suspects. The stored runs have those of older verdicts, so the page omits them."""
+SUMMARIZED_GROUPS = ("server", "server, extremely non-IID", "server, unusual honest sites", "gossip")
+"""The groups of tasks that the page shows. `byzflow benchmark` prints all."""
 HEADLINE_ROWS = {
     "mean with equal weights (unprotected)": "mean",
     "`trimmed_mean`": "trimmed_mean",
@@ -78,8 +76,8 @@ def format_tables() -> dict[str, str]:
     tables = format_headlines(results)
     baselines = drawn.list_baselines(groups["server"][0])
     tables["tasks: verdicts"] = drawn_tables.format_verdicts(results, groups["server"], skipped=baselines)
-    parts = drawn_tables.format_report(results, TASKS, EXAMINED).split("\n\n")
-    tables["tasks: report"] = "\n\n".join(part for part in parts if not part.startswith(VERDICT_HEADERS))
+    for group in SUMMARIZED_GROUPS:
+        tables[f"tasks: summary of {group}"] = drawn_tables.format_summary(results, groups[group])
     tables["backdoors"] = backdoors.format_summary(results, BACKDOOR_TASKS)
     tables["backdoors: scenarios"] = backdoors.format_scenarios(results, BACKDOOR_TASKS)
     return tables
