@@ -24,6 +24,7 @@ import click
 
 from byzflow.cli import HELP_SECTIONS, Commands
 from byzflow.config.key_table import describe_keys
+from byzflow.registry.auto import ADVISED
 from byzflow.registry.catalogue import describe_operator, extract_summary, group_operators
 from byzflow.registry.plugins import load_own_registry
 
@@ -111,8 +112,8 @@ def format_parameter(parameter: dict[str, Any]) -> str:
 
 
 def list_parameter_items(operator: dict[str, Any]) -> list[str]:
-    """Return the parameters of byzflow's own defences. Baselines and attacks have them on their detailed page."""
-    if operator["paper"] or operator["kind"] == "attack":
+    """Return the parameters of a rule that "auto" selects. Other operators have them on their detailed page."""
+    if operator["paper"] or not any(re.search(rf"\b{operator['name']}\(", rule) for rule in ADVISED.values()):
         return []
     return [format_parameter(each) for each in operator["parameters"] if each["help"] not in COMMON_HELP]
 
@@ -121,7 +122,7 @@ def format_summary(operator: dict[str, Any], linked: bool) -> str:
     """Return the first paragraph about an operator."""
     summary = escape_prose(operator["summary"])
     said = [summary.removesuffix(f" {COMMON_NEED}")]
-    if operator["needs"] and "Needs" not in summary:
+    if operator["needs"] and "Needs" not in summary and operator["kind"] != "attack":
         said.append(f"Needs {escape_prose(operator['needs'])}.")
     if operator["aliases"]:
         said.append(f"Also called {', '.join(f'`{alias}`' for alias in operator['aliases'])}.")
@@ -168,8 +169,11 @@ def format_option(option: click.Option) -> str:
     return f"* `{usage}`: {' '.join(filter(None, said))}"
 
 
-def format_command(path: str, command: click.Command, depth: int, has_options: bool = True) -> Iterator[str]:
-    """Yield the paragraphs about a command: usage, help and options. The commands below it follow."""
+def format_command(path: str, command: click.Command, depth: int, is_brief: bool = False) -> Iterator[str]:
+    """Yield the paragraphs about a command: usage, help and options. The commands below it follow.
+
+    With `is_brief`, only the help's first paragraph follows the usage.
+    """
     words = [path, "COMMAND"] if isinstance(command, click.Group) else [path]
     for each in command.params:
         if isinstance(each, click.Argument):
@@ -177,26 +181,27 @@ def format_command(path: str, command: click.Command, depth: int, has_options: b
             words.append((word if each.required else f"[{word}]") + "..." * (each.nargs == -1))
     yield f"{'#' * depth} {path}"
     yield f"`{' '.join(words)}`"
-    for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
+    paragraphs = inspect.cleandoc(command.help or "").split("\n\n")
+    for paragraph in paragraphs[:1] if is_brief else paragraphs:
         if paragraph.lstrip(" ").startswith("\b") or paragraph.startswith(" "):
             code = textwrap.dedent(re.sub(r" *\x08\n", "", paragraph))
             yield f"```text\n{code}\n```"
         else:
             yield escape_prose(paragraph)
-    if has_options:
+    if not is_brief:
         options = (each for each in command.params if isinstance(each, click.Option) and not each.hidden)
         yield "\n".join(map(format_option, options))
     below = load_commands(command.entry_points) if isinstance(command, Commands) else getattr(command, "commands", {})
     for name in sorted(below):
         if not below[name].hidden:
-            yield from format_command(f"{path} {name}", below[name], depth + 1, has_options)
+            yield from format_command(f"{path} {name}", below[name], depth + 1, is_brief)
 
 
 def format_commands(argument: str, linked: bool) -> Iterator[str]:
-    """Yield the paragraphs about all commands, in the order of `byzflow --help`. Their own pages have the options."""
+    """Yield the paragraphs about all commands, in the order of `byzflow --help`. Their own pages have the details."""
     commands, order = load_commands(), [name for names in HELP_SECTIONS.values() for name in names]
     for name in sorted(commands, key=order.index):
-        heading, usage, *rest = format_command(f"byzflow {name}", commands[name], 2, has_options=False)
+        heading, usage, *rest = format_command(f"byzflow {name}", commands[name], 2, is_brief=True)
         yield from (heading, f"[{usage}](commands/{name}.md)" if linked else usage, *rest)
 
 

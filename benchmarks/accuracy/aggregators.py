@@ -34,7 +34,7 @@ TASKS = draw_tasks("all", drawn.KNOWN_SEED)
 BACKDOOR_TASKS = draw_tasks("backdoors", drawn.KNOWN_SEED)
 SCREENED = ADVISED["fixed f"]
 VETTED = drawn.KNOWN_VETTED + drawn.SUFFIXES[WITHOUT_F]
-SUMMARIZED_GROUPS = ("server", "server, extremely non-IID", "server, unusual honest sites", "gossip")
+SUMMARIZED_GROUPS = ("server", "server, extremely non-IID")
 """The groups of tasks that the page shows. `byzflow benchmark` prints all."""
 HEADLINE_ROWS = {
     "mean with equal weights (unprotected)": "mean",
@@ -79,7 +79,6 @@ def format_tables() -> dict[str, str]:
     for group in SUMMARIZED_GROUPS:
         tables[f"tasks: summary of {group}"] = drawn_tables.format_summary(results, groups[group])
     tables["backdoors"] = backdoors.format_summary(results, BACKDOOR_TASKS)
-    tables["backdoors: scenarios"] = backdoors.format_scenarios(results, BACKDOOR_TASKS)
     return tables
 
 

@@ -29,7 +29,7 @@ def test_list_names_everything_installed() -> None:
 
 def test_list_groups_the_aggregators() -> None:
     groups = {part.partition("\n")[0]: part for part in invoke_cli("list").stdout.split("\n\n")}
-    expected = {"vetted_mean": "recommended", "krum": "baselines", "cs_plus": "gossip", "clamped_gossip": "earlier"}
+    expected = {"vetted_mean": "recommended", "krum": "baselines", "cs_plus": "gossip", "clamped_gossip": "special"}
     for name, word in expected.items():
         (heading,) = [heading for heading, part in groups.items() if name in part.replace(",", " ").split()]
         assert word in heading

@@ -134,7 +134,7 @@ def test_each_parameter_is_in_the_catalogue_and_described_on_the_page_of_its_ope
 
 def test_the_catalogue_describes_the_parameters_that_auto_sets() -> None:
     page = read_page("operators")
-    assert [name for name in ("readmission", "memory", "exchangeable") if f"* `{name}` (" not in page] == []
+    assert [name for name in ("readmission", "min_progress", "exchangeable") if f"* `{name}` (" not in page] == []
 
 
 def test_a_brief_list_has_its_summaries_only_in_html() -> None:
