@@ -124,8 +124,6 @@ def format_summary(operator: dict[str, Any], linked: bool) -> str:
     said = [summary.removesuffix(f" {COMMON_NEED}")]
     if operator["needs"] and "Needs" not in summary and operator["kind"] != "attack":
         said.append(f"Needs {escape_prose(operator['needs'])}.")
-    if operator["aliases"]:
-        said.append(f"Also called {', '.join(f'`{alias}`' for alias in operator['aliases'])}.")
     if operator["paper"]:
         said.append(f"[Paper]({operator['paper']}).")
     if linked:
