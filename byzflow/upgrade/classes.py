@@ -40,6 +40,7 @@ MODULES = {
     "byzflow.participation": "byzflow.aggregation.participation",
     "byzflow.peers.common_numbers": "byzflow.aggregation.common_numbers",
     "byzflow.registry": "byzflow.registry.plugins",
+    "byzflow.verdicts.tables": "byzflow.records.tables",
     "byzflow_aggregators.monitored_mean": "byzflow_aggregators.auto.monitored_mean",
     "byzflow_aggregators.screened_mean": "byzflow_aggregators.auto.screened_mean",
     "byzflow_aggregators.vetted_mean": "byzflow_aggregators.auto.vetted_mean",
