@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -159,9 +159,10 @@ def _parse_round(line: Line) -> RoundRecord:
     return msgspec.convert(fields, RoundRecord, strict=False)  # a NumPy number is written as a text
 
 
-def _restore_nan(metrics: Mapping[str, float | None]) -> dict[str, float]:
+def _restore_nan(metrics: object) -> dict[str, float]:
     """Return the metrics with NaN for None, which stands for it in JSON."""
-    return {name: math.nan if value is None else value for name, value in metrics.items()}
+    values = msgspec.convert(metrics, dict[str, float | None])
+    return {name: math.nan if value is None else value for name, value in values.items()}
 
 
 def _get_number(record: Record) -> int:

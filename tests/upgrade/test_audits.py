@@ -2,6 +2,8 @@
 
 import copy
 import pickle
+import subprocess
+import sys
 from dataclasses import asdict
 
 import pytest
@@ -64,3 +66,15 @@ def test_the_texts_of_an_entry_of_version_0_12_show_its_causes(reason, assessmen
     stored = {name: value for name, value in asdict(entry).items() if name != "causes"}
     assert byzflow.Verdict(1, 3, 5, entries=[stored]).entries[0].causes == causes
     assert reload_without(entry).causes == ()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "load", ["from byzflow.upgrade import load", "import byzflow_lightning.robust_gossip; from pickle import load"]
+)
+def test_a_shared_table_of_version_0_13_is_loaded(load, tmp_path):
+    """Runs with many nodes pickled it by its class. Lightning loads the checkpoint of a RobustGossip by itself."""
+    path = tmp_path / "table.pickle"
+    path.write_bytes(b"cbyzflow.verdicts.tables\nSharedTable\n)\x81}(V_parts\n]}Va\nVfar\nsaV_size\nK\x01ub.")
+    program = f"{load}; import sys; assert load(open(sys.argv[1], 'rb')) == {{'a': 'far'}}"
+    subprocess.run([sys.executable, "-c", program, path], check=True)
