@@ -22,8 +22,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.common.array_groups import group_by_type
 from byzflow.common.flat_arrays import FLOAT_DTYPES as FLOAT_DTYPES
-from byzflow.common.flat_arrays import FlatArrays, check_storage, read_plain_rows
+from byzflow.common.flat_arrays import FlatArrays, check_storage, join_leaves, read_plain_rows
 from byzflow.common.flat_arrays import view_as_tensor as view_as_tensor
 from byzflow.errors import RowsError
 from byzflow.layout import CPU, Layout, Leaf, Span, send_to_device
@@ -50,6 +51,9 @@ class _Arranged:
 
     def vectors(self, name: str, values: Sequence[Any]) -> Rows:
         """Return more vectors of the same layout, such as the momentum of each row."""
+        plain = read_plain_rows(values) if len(values) else None
+        if plain is not None and self.layout.device == CPU and plain[1].leaves == self.layout.leaves:
+            return Rows(plain[0], self.layout)
         try:
             sources = tuple(_flatten_row(i, value, self.layout, strict=False) for i, value in enumerate(values))
         except RowsError as error:
@@ -143,11 +147,13 @@ class Rows(_Arranged):
             positions = send_to_device(coordinates, self.layout.device)
             return torch.stack([source[0].index_select(0, positions) for source in self.sources]).to(self.layout.dtype)
         out = torch.empty((self.n, coordinates.numel()), dtype=self.layout.dtype, device=self.layout.device)
-        for k, indices, positions in self.layout.places(coordinates):
-            check_storage(source[k] for source in self.sources)
-            out[:, indices] = torch.stack([source[k].index_select(0, positions) for source in self.sources]).to(
-                out.dtype
-            )
+        leaves = self.layout.leaves
+        groups = group_by_type([(k, leaf.numel, leaf.dtype) for k, leaf in enumerate(leaves)])
+        sizes = [sum([leaves[k].numel for k in group]) for group in groups]
+        joined = Layout(tuple(Leaf(None, (size,), out.dtype, size) for size in sizes), self.layout.device)
+        for k, indices, positions in joined.places(coordinates):
+            picked = [join_leaves(source, groups[k]).index_select(0, positions) for source in self.sources]
+            out[:, indices] = torch.stack(picked).to(out.dtype)
         return out
 
     def cut(self, span: Span) -> Rows:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.aggregation.model_arrays import Array, is_floating
+from byzflow.common.array_groups import group_arrays, join_group, split_group
 from byzflow.common.numerics import BLOCK_ELEMENTS, is_finite, view_bits
 
 NEGATIVE_HALF_ZERO = -(2**15)  # as int16
@@ -65,11 +67,36 @@ def compute_median_numbers(last: Tensor, claims: Sequence[Tensor], f: int) -> Te
     return common.where(has_majority, middle)
 
 
+def restore_equal_arrays(result: Mapping[Any, Array], models: Sequence[Mapping[Any, Array]]) -> None:
+    """Do `restore_equal` for each array of `result` that has the dtype of the first model's."""
+    if not models:
+        return
+    alike = {name: array for name, array in result.items() if array.dtype == models[0][name].dtype}
+    for names in group_arrays(alike):
+        joined = join_group(result, names)
+        read = partial(_join_model, models, names)
+        if _restore_equal(joined, read, len(models)) and len(names) > 1:
+            for name, array in split_group(joined, result, names).items():
+                result[name][...] = array
+
+
 def restore_equal(result: Array, arrays: Sequence[Array]) -> None:
     """Give `result` the numbers that are equal in all arrays. A pruning mask leaves zeros of both signs."""
-    arrays = [array.resolve_neg() if isinstance(array, Tensor) else np.asarray(array) for array in arrays]
+    _restore_equal(result, [_resolve_array(array) for array in arrays].__getitem__, len(arrays))
+
+
+def _join_model(models: Sequence[Mapping[Any, Array]], names: Sequence[Any], row: int) -> Array:
+    return _resolve_array(join_group(models[row], names))
+
+
+def _resolve_array(array: Array) -> Array:
+    return array.resolve_neg() if isinstance(array, Tensor) else np.asarray(array)
+
+
+def _restore_equal(result: Array, read: Callable[[int], Array], count: int) -> bool:
+    """Return whether `result` has changed. `read` returns one of `count` arrays; after training, few are needed."""
     flat: Any = result.reshape(-1)
-    first, second = (arrays[row % len(arrays)].reshape(-1) for row in (0, 1))
+    first, second = (read(row % count).reshape(-1) for row in (0, 1))
     probes = 5 if first.itemsize == 2 else 2  # numbers in half precision are often equal by chance
     size = BLOCK_ELEMENTS if isinstance(flat, np.ndarray) or flat.is_cpu else max(len(flat), 1)
     has_changed = False
@@ -77,17 +104,18 @@ def restore_equal(result: Array, arrays: Sequence[Array]) -> None:
         block = slice(start, start + size)
         common = _read_values(first[block])
         is_equal = _read_values(second[block]) == common
-        if not _drop_unequal(is_equal, common, arrays[2:probes], block):
+        if not _drop_unequal(is_equal, common, read, range(count)[2:probes], block):
             continue
         is_lost = is_equal & (_read_values(flat[block]) != common)
         is_equal ^= is_lost  # the result has these values, so at most the sign of a zero changes
-        _drop_unequal(is_lost, common, arrays[probes:], block)
+        _drop_unequal(is_lost, common, read, range(count)[probes:], block)
         target, source = _read_bits(flat[block]), _read_bits(first[block])
         if (is_copied := (is_equal | is_lost) & (target != source)).any():
             target ^= (target ^ source) * is_copied
             has_changed = True
     if has_changed:
         result[...] = flat.reshape(result.shape)  # it is a copy unless `result` is contiguous
+    return has_changed
 
 
 def restore_unchanged(result: Tensor, loaded: Tensor, arrays: Sequence[Tensor], f: int) -> None:
@@ -103,12 +131,12 @@ def restore_numbers(result: Tensor, source: Tensor, places: NDArray[np.bool_]) -
     np.copyto(_read_bits(result), _read_bits(source), where=places)
 
 
-def _drop_unequal(places: Any, common: Any, arrays: Sequence[Array], block: slice) -> bool:
-    """Keep the places at which this block of each array has the `common` value. Return whether one is left."""
-    for array in arrays:
+def _drop_unequal(places: Any, common: Any, read: Callable[[int], Array], rows: range, block: slice) -> bool:
+    """Keep the places at which this block of each row has the `common` value. Return whether one is left."""
+    for row in rows:
         if not places.any():
             return False
-        places &= _read_values(array.reshape(-1)[block]) == common
+        places &= _read_values(read(row).reshape(-1)[block]) == common
     return bool(places.any())
 
 

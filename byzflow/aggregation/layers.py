@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.common.flat_arrays import VectorParts
 from byzflow.engine.extras import PerRow
+from byzflow.layout import Layout, Leaf
 from byzflow.operators import ROUND_START, Operator
+from byzflow.rows import Rows
 
 Layers = Mapping[str, Sequence[int]]
 """The name and shape of each array of a model, in the order in which its flat vector holds them."""
@@ -28,6 +33,22 @@ def count_coordinates(layers: Layers) -> int:
     return sum(map(math.prod, layers.values()))
 
 
+def view_as_layers(vectors: Sequence[Tensor], layers: Layers) -> Rows:
+    """Return vectors of one dtype and device as the rows that `split_layers` makes, without a tensor for each layer."""
+    shapes = tuple(map(tuple, layers.values()))
+    layout, bounds = _make_layout(tuple(layers), shapes, vectors[0].dtype, vectors[0].device)
+    return Rows(tuple(VectorParts(vector.detach().contiguous(), bounds) for vector in vectors), layout)
+
+
+@lru_cache(maxsize=16)
+def _make_layout(
+    names: tuple[str, ...], shapes: tuple[tuple[int, ...], ...], dtype: torch.dtype, device: torch.device
+) -> tuple[Layout, NDArray[np.int64]]:
+    """Return the layout, and the bounds of its leaves in a vector."""
+    leaves = tuple(Leaf(name, shape, dtype, math.prod(shape)) for name, shape in zip(names, shapes, strict=True))
+    return Layout(leaves, device, stacked=False), np.cumsum([0, *(leaf.numel for leaf in leaves)], dtype=np.int64)
+
+
 def split_layers(vector: Any, layers: Layers) -> Any:
     """Return a flat vector (d,) as views by name, each with its shape. Any other value stays as it is."""
     sizes = [math.prod(shape) for shape in layers.values()]
@@ -39,7 +60,7 @@ def split_layers(vector: Any, layers: Layers) -> Any:
 
 def join_layers(row: Any) -> Any:
     """Return arrays by name as one flat vector (d,). Any other value stays as it is."""
-    return torch.cat([array.reshape(-1) for array in row.values()]) if isinstance(row, Mapping) else row
+    return torch.cat([*map(Tensor.flatten, row.values())]) if isinstance(row, Mapping) else row
 
 
 def split_extras(operator: Operator, extras: Mapping[str, Any], layers: Layers) -> dict[str, Any]:

@@ -4,8 +4,9 @@ Statistics such as BatchNorm's running means depend on the scale of a client's d
 tied array has several names, and training may return only one of them.
 """
 
+import re
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from fnmatch import fnmatchcase
+from fnmatch import translate
 from functools import lru_cache
 from itertools import pairwise
 from typing import Any
@@ -21,12 +22,14 @@ STATISTICS = (*BATCH_NORM, *KERAS_STATISTICS, "batch_stats[./]*")
 """The same, with the names of Keras, TensorFlow and Flax."""
 VARIANCES = ("*running_var", "*moving_variance", "*moving_variance:0", "batch_stats[./]*var")
 Array = NDArray[Any] | Tensor
+_STATISTIC_NAME = re.compile("|".join(map(translate, STATISTICS)))
+_VARIANCE_NAME = re.compile("|".join(map(translate, VARIANCES)))
 
 
-@lru_cache(maxsize=1 << 12)
+@lru_cache(maxsize=1 << 16)
 def is_statistic(name: Hashable) -> bool:
     """Return whether an array has the name of a statistic."""
-    return isinstance(name, str) and any(fnmatchcase(name, pattern) for pattern in STATISTICS)
+    return isinstance(name, str) and _STATISTIC_NAME.match(name) is not None
 
 
 def is_floating(array: Array) -> bool:
@@ -40,14 +43,14 @@ def find_statistics(*models: Mapping[Any, Array]) -> list[Any]:
 
 def find_variances(model: Mapping[Any, Array]) -> list[Any]:
     """Return the names of the running variances in a model."""
-    named = [name for name in model if any(fnmatchcase(str(name), pattern) for pattern in VARIANCES)]
+    named = [name for name in model if is_statistic(name) and _VARIANCE_NAME.match(name)]
     return named + find_unnamed_statistics(model)[1::2]  # each follows its mean
 
 
 def find_counters(model: Mapping[Any, Array]) -> list[Any]:
     """Return the names of BatchNorm's counters of batches. FedAvg turns them into float64."""
     counters = [name for name in model if str(name).endswith("num_batches_tracked")]
-    variances = find_unnamed_statistics(model)[1::2]
+    variances = set(find_unnamed_statistics(model)[1::2])
     for before, name in pairwise(model):
         array = model[name]
         if before in variances and array.ndim == 0 and (_is_signed_integer(array) or array.dtype.itemsize == 8):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import accumulate, compress, pairwise
 from typing import Any
 
@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.aggregation.suspects import choose_coordinates
-from byzflow.layout import Span
+from byzflow.common.array_groups import group_arrays, join_group
 
 Model = Sequence[Any]
 # Above this share, enough of the sample is left. It then keeps its coordinates while a small array changes at times.
@@ -29,49 +29,51 @@ def sample_updates(models: Sequence[Model], origin: Model = (), layers: Sequence
     `layers` are the sizes of the arrays in a model that is one flat vector.
     """
     sizes = [math.prod(array.shape) for array in models[0]]
-    spans = [Span(index, 0, size) for index, size in enumerate(sizes)]
-    sample, sent = _sample_spans(models, origin, spans)
+    sample, sent = _sample_arrays(models, origin, dict(enumerate(sizes)))
     if sample.shape[1] == sum(sizes) or np.count_nonzero(sample) > MIN_CHANGED_SHARE * sample.size:
         return sample, sent
     if sum(layers) == sum(sizes):
-        spans = [Span(0, start, stop) for start, stop in pairwise(accumulate(layers, initial=0))]
-    energies = np.array([_estimate_energies(models, origin, span) for span in spans])
+        sizes = list(layers)
+        models = [_split_vector(model[0], sizes) for model in models]
+        origin = _split_vector(origin[0], sizes) if origin else ()
+    energies = np.array([_estimate_energies(models, origin, index, size) for index, size in enumerate(sizes)])
     is_changed = 2 * np.count_nonzero(energies, axis=1) > len(models)
-    changed = list(compress(spans, is_changed))
-    if not 0 < _count_coordinates(changed) <= MIN_CHANGED_SHARE * sum(sizes):
+    changed = dict(compress(enumerate(sizes), is_changed))
+    if not 0 < sum(changed.values()) <= MIN_CHANGED_SHARE * sum(sizes):
         return sample, sent
-    sample, sent = _sample_spans(models, origin, changed)
+    sample, sent = _sample_arrays(models, origin, changed)
     if origin:
-        for index in np.flatnonzero(energies.any(1) & ~is_changed):
-            is_rounding = energies[index] <= MAX_ROUNDING**2 * _estimate_energies([origin], (), spans[index])
+        for index in np.flatnonzero(energies.any(1) & ~is_changed).tolist():
+            is_rounding = energies[index] <= MAX_ROUNDING**2 * _estimate_energies([origin], (), index, sizes[index])
             energies[index, is_rounding] = 0
     with np.errstate(all="ignore"):
         factors = np.sqrt(1 + energies[~is_changed].sum(0) / energies[is_changed].sum(0))
         return sample * np.nan_to_num(factors.astype(sample.dtype), nan=1)[:, None], sent
 
 
-def _estimate_energies(models: Sequence[Model], origin: Model, span: Span) -> NDArray[np.float64]:
-    """Return the squared norm of each update in one span."""
-    sample, _ = _sample_spans(models, origin, [span])
+def _estimate_energies(models: Sequence[Model], origin: Model, index: int, size: int) -> NDArray[np.float64]:
+    """Return the squared norm of each update in one array."""
+    sample, _ = _sample_arrays(models, origin, {index: size})
     with np.errstate(over="ignore"):
         squares: NDArray[np.float64] = np.square(sample, dtype=np.float64).sum(1)
-        squares *= span.stop - span.start
+        squares *= size
         squares /= max(sample.shape[1], 1)
     return squares
 
 
-def _count_coordinates(spans: Sequence[Span]) -> int:
-    return sum(span.stop - span.start for span in spans)
+def _split_vector(vector: Any, sizes: Sequence[int]) -> Model:
+    return [vector[start:stop] for start, stop in pairwise(accumulate(sizes, initial=0))]
 
 
-def _sample_spans(models: Sequence[Model], origin: Model, spans: Sequence[Span]) -> tuple[NDArray[Any], list[Any]]:
+def _sample_arrays(models: Sequence[Model], origin: Model, sizes: Mapping[int, int]) -> tuple[NDArray[Any], list[Any]]:
+    """`sizes` has the arrays to sample, by their index."""
     rows = [origin, *models] if origin else models
-    step = choose_coordinates(_count_coordinates(spans)).step
+    step = choose_coordinates(sum(sizes.values())).step
     offset = 0
     parts = []
-    for index, start, stop in spans:
-        parts.append(_pick_values([row[index] for row in rows], slice(start + offset, stop, step)))
-        offset = (offset + start - stop) % step
+    for indices in group_arrays({index: rows[0][index] for index in sizes}):
+        parts.append(_pick_values([join_group(row, indices) for row in rows], slice(offset, None, step)))
+        offset = (offset - sum(map(sizes.__getitem__, indices))) % step
     values = torch.cat(parts, 1)
     table = values.to(torch.promote_types(values.dtype, torch.float32)).numpy(force=True)
     if not origin:

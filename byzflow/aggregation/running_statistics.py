@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from itertools import accumulate, pairwise
+from typing import Any, NamedTuple
 
 import numpy as np
 from torch import Tensor
@@ -18,6 +19,7 @@ from byzflow.aggregation.model_arrays import find_counters, find_statistics, fin
 from byzflow.aggregation.round_runner import RoundRunner
 from byzflow.aggregation.round_updates import Changes, RoundUpdates
 from byzflow.aggregation.server_loss import Loss, measure_loss
+from byzflow.common.array_groups import group_arrays, join_group, split_group
 from byzflow.engine.result import Aggregation
 from byzflow.gram import Floats
 
@@ -45,11 +47,10 @@ class RunningStatistics:
         if updates.buffers and updates.senders:
             models = [updates.start] if updates.start else updates.models
             self._counters = [name for name in find_counters(models[0]) if name in updates.buffers]
-            names = find_statistics(*models)
-            self._names = [name for name in names if name in updates.buffers and name not in self._counters]
-        self._changes = [_read_changes(model, updates.origin, self._names + self._counters) for model in updates.models]
-        self._start = _read_changes(updates.start, {}, self._names)
-        self._variances = find_variances(updates.start) if self._names else []
+            statistics = set(updates.buffers).difference(self._counters)
+            self._names = [name for name in find_statistics(*models) if name in statistics]
+        self._variances = set(find_variances(updates.start) if self._names else ())
+        self._blocks = _read_blocks(updates, self._names, self._variances)
 
     def average_changes(self, rejected: Collection[int] = ()) -> Changes:
         """Return the changes without the excluded senders, and without these rows."""
@@ -58,11 +59,13 @@ class RunningStatistics:
 
     def measure_norms(self) -> list[float]:
         """Return the largest magnitude in each sender's statistics, or 0 without any."""
-        norms = []
-        for changes in self._changes:
-            peaks = (np.abs(start + changes.get(name, 0)).max(initial=0) for name, start in self._start.items())
-            norms.append(float(max(peaks, default=0)))
-        return norms
+        norms = np.zeros(len(self._updates.models))
+        for block in self._blocks:
+            if block.start is not None:
+                peaks = np.full(len(norms), np.abs(block.start).max(initial=0))
+                peaks[block.rows] = np.abs(block.start + block.changes).max(1, initial=0)
+                norms = np.maximum(norms, peaks)
+        return list(map(float, norms))
 
     def finish_round(self, step: Aggregation) -> Changes:
         """Return the changes that accompany this update of the weights. A minority's are refused with its step."""
@@ -79,14 +82,15 @@ class RunningStatistics:
         self._validated = {}
         num_senders = len(self._updates.senders)
         is_minority = num_senders <= self._updates.buffer_f
-        if not self._start or (is_minority and not self._runner.tolerates_minority):
+        start = _read_changes(self._updates.start, {}, self._names)
+        if not start or (is_minority and not self._runner.tolerates_minority):
             return
         f = (num_senders - 1) // 2 if is_minority else self._updates.buffer_f
         changes = self._average_arrays(f, is_plain=True)
         if is_minority:
             for name, change in changes.items():
-                limit = np.abs(self._start[name]).max(initial=0)
-                lowest = (MIN_VARIANCE_SHARE - 1) * self._start[name] if name in self._variances else -limit
+                limit = np.abs(start[name]).max(initial=0)
+                lowest = (MIN_VARIANCE_SHARE - 1) * start[name] if name in self._variances else -limit
                 changes[name] = np.clip(change, lowest, limit)
         if not changes:
             return
@@ -101,8 +105,8 @@ class RunningStatistics:
                 self._validated = _make_zeros(changes)
 
     def _average_arrays(self, f: int, is_plain: bool, rejected: Collection[int] = ()) -> Changes:
-        names = [name for name in self._names if any(name in changes for changes in self._changes)]
-        if not names:
+        blocks = [block for block in self._blocks if block.rows]
+        if not blocks:
             return {}
         senders = self._updates.senders
         member_sizes = self._updates.member_sizes
@@ -116,47 +120,90 @@ class RunningStatistics:
             total_size = sum(member_sizes)
             is_large = (sizes > MIN_LARGE_RATIO * np.median(member_sizes)) & (shares > 0)
             large_shares = is_large * sizes / total_size
-            if self._start:
+            if any(block.start is not None for block in self._blocks):
                 max_usual_size = max(MIN_LARGE_SHARE * total_size, float(np.median(sizes)))
-        averages = {}
+        averages: Changes = {}
         with np.errstate(over="ignore"):  # the limits remove Inf
-            for name in names:
-                rows = [row for row, changes in enumerate(self._changes) if name in changes]
-                changes = np.stack([self._changes[row][name].ravel() for row in rows])
+            for block in blocks:
+                rows = block.rows
+                changes = block.changes
                 missing = max(0, 2 * f + 1 - len(rows))  # these vote for no change
                 low, high = np.sort(np.pad(changes, ((0, missing), (0, 0))), 0)[[f, -1 - f]]
-                wide_limits = self._widen_limits(name, low, high, is_plain)
+                wide_limits = _widen_limits(block, low, high, is_plain)
                 weights = shares[rows] / (shares[rows].sum() or 1)
                 if is_plain:
-                    mean = (weights @ changes).clip(*wide_limits)
+                    mean = block.sum_rows(weights, changes).clip(*wide_limits)
                 else:
                     wide_changes = changes.clip(*wide_limits)
                     low, high = _follow_large_sites(low, high, wide_changes, large_shares[rows])
                     is_dominant = sizes[rows, None] > max_usual_size
                     clipped = np.where(is_dominant, wide_changes, changes.clip(low, high))
-                    mean = weights @ np.where(is_trusted[rows, None], changes, clipped)
-                averages[name] = mean.reshape(self._changes[rows[0]][name].shape)
-        return averages
-
-    def _widen_limits(self, name: Any, low: Floats, high: Floats, is_plain: bool) -> tuple[Floats, Floats]:
-        lowest = np.minimum(WIDE_LIMIT_FACTOR * low, 0)
-        highest = np.maximum(WIDE_LIMIT_FACTOR * high, 0)
-        if name in self._variances:
-            if is_plain:  # the few sites with a rare feature raise its variance, while the others lower it
-                highest = np.maximum(highest, -lowest)
-            variance = self._start[name].ravel()
-            lowest = np.maximum(lowest, MIN_VARIANCE_SHARE * (variance + low) - variance)
-        return lowest, highest
+                    mean = block.sum_rows(weights, np.where(is_trusted[rows, None], changes, clipped))
+                averages |= split_group(mean, self._updates.models[rows[0]], block.names)
+        return {name: averages[name] for name in self._names if name in averages}
 
     def _choose_sizes(self, is_plain: bool) -> Sequence[float]:
         if self._updates.sizes or not is_plain:
             return self._updates.sizes
-        batches = list(map(self._count_batches, self._changes))
+        batches = list(map(self._count_batches, self._updates.models))
         return batches if np.count_nonzero(batches) > len(batches) / 2 else self._updates.examples
 
-    def _count_batches(self, changes: Changes) -> float:
-        counts = [changes[name].max(initial=0) for name in self._counters if name in changes]
+    def _count_batches(self, model: Mapping[Any, Any]) -> float:
+        counts = [
+            change.max(initial=0) for change in _read_changes(model, self._updates.origin, self._counters).values()
+        ]
         return float(np.ceil(max(counts, default=0)))  # a client truncates a counter that FedAvg has averaged
+
+
+class _Block(NamedTuple):
+    """Statistics that the same rows have sent, side by side in float64."""
+
+    names: list[Any]
+    sizes: list[int]
+    rows: list[int]
+    changes: Floats
+    """(rows, numbers)."""
+    start: Floats | None
+    is_variance: bool
+
+    def sum_rows(self, weights: Floats, values: Floats) -> Floats:
+        """Return the weighted sum of each array on its own, since BLAS rounds a column by its place."""
+        spans = pairwise(accumulate(self.sizes, initial=0))
+        return np.concatenate([weights @ values[:, start:stop].copy() for start, stop in spans])
+
+
+def _read_blocks(updates: RoundUpdates, names: Sequence[Any], variances: Collection[Any]) -> list[_Block]:
+    alike: dict[tuple[Any, ...], dict[Any, Any]] = {}
+    for name in names:
+        rows = tuple(row for row, model in enumerate(updates.models) if name in model)
+        example = updates.start[name] if updates.start else updates.models[0][name]
+        alike.setdefault((rows, name in variances, name in updates.origin), {})[name] = example
+    blocks = []
+    for (rows, is_variance, has_origin), arrays in alike.items():
+        for group in group_arrays(arrays):
+            sizes = [math.prod(arrays[name].shape) for name in group]
+            changes = np.empty((len(rows), sum(sizes)))
+            for change, row in zip(changes, rows, strict=True):
+                change[:] = _join_floats(updates.models[row], group)
+            if has_origin:
+                changes -= _join_floats(updates.origin, group)
+            start = _join_floats(updates.start, group) if updates.start else None
+            blocks.append(_Block(group, sizes, list(rows), changes, start, is_variance))
+    return blocks
+
+
+def _widen_limits(block: _Block, low: Floats, high: Floats, is_plain: bool) -> tuple[Floats, Floats]:
+    lowest = np.minimum(WIDE_LIMIT_FACTOR * low, 0)
+    highest = np.maximum(WIDE_LIMIT_FACTOR * high, 0)
+    if block.is_variance and block.start is not None:
+        if is_plain:  # the few sites with a rare feature raise its variance, while the others lower it
+            highest = np.maximum(highest, -lowest)
+        lowest = np.maximum(lowest, MIN_VARIANCE_SHARE * (block.start + low) - block.start)
+    return lowest, highest
+
+
+def _join_floats(model: Mapping[Any, Any], names: Sequence[Any]) -> Floats:
+    return _to_floats(join_group(model, names)).ravel()
 
 
 def _read_changes(model: Mapping[Any, Any], origin: Mapping[Any, Any], names: Sequence[Any]) -> Changes:

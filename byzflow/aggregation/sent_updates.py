@@ -6,15 +6,16 @@ import glob
 import json
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from functools import cached_property
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property, lru_cache
+from operator import attrgetter, eq
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.aggregation.common_numbers import Restore
+from byzflow.aggregation.common_numbers import restore_equal_arrays
 from byzflow.aggregation.model_arrays import find_counters, is_floating
 from byzflow.aggregation.monitor import Observation
 from byzflow.aggregation.monitor_sample import sample_updates
@@ -32,6 +33,8 @@ from byzflow.aggregation.state_dicts import (
     read_arrays,
     restore_containers,
 )
+from byzflow.common.array_groups import can_join, group_arrays, join_group, split_group
+from byzflow.common.flat_arrays import read_plain_rows
 from byzflow.common.numerics import is_finite
 from byzflow.common.torch_internals import shares_memory
 from byzflow.engine.result import Aggregation
@@ -42,6 +45,16 @@ SINGLE = "update"  # the name of an update that is one array
 FLOAT, INTEGER = "floating-point numbers", "integers"
 REAL_TYPES = re.compile("bool|u?int(8|16|32|64)|b?float(16|32|64)")
 MAX_REASON_CHARS = 300
+_GET_TENSOR_FORM = attrgetter("shape", "dtype", "device", "layout")
+_GET_TENSOR_TYPE = attrgetter("__class__", "dtype", "layout", "is_meta", "is_nested")
+
+
+class Forms(NamedTuple):
+    """The arrays of a valid update in their order, without the values."""
+
+    names: tuple[str, ...]
+    arrays: tuple[tuple[Any, ...], ...]
+    """The shape and the dtype of each, and the device and layout of a tensor."""
 
 
 class SentUpdates(RoundUpdates):
@@ -69,24 +82,17 @@ class SentUpdates(RoundUpdates):
         self._expected = list(updates)
         self._declared_sizes = sizes or {}
         self.start: Arrays = {}
+        start_forms = None
         if start is not None:
-            self.start = _copy_start(start, structure)
-            structure = _describe_structure(self.start)
+            original = _read_start(start)
+            start_forms = _list_forms(original)
+            structure = _check_start(start_forms, structure)
+            self.start = {name: copy_array(array) for name, array in original.items()}  # `server_loss` may load others
         self.origin: Arrays = dict(self.start)
         self.rejected: dict[Any, str] = {}
         self.accepted: dict[Any, Arrays] = {}
-        readable = {}
-        for node, update in updates.items():
-            try:
-                if update is not None:
-                    readable[node] = _read_update(update)
-            except RowsError as error:
-                self.reject(node, str(error))
-        for name in find_counters(self.start):  # an earlier plain mean has made them floats
-            for arrays in readable.values():
-                if name in arrays and is_floating(self.start[name]):
-                    arrays[name] = _convert_array(arrays[name], self.start[name])
-        structures = {node: _describe_structure(arrays) for node, arrays in readable.items()}
+        readable, forms = self._read_updates(updates, start_forms)
+        structures = {node: _describe_structure(forms[node]) for node in readable}
         if not structure and structures:
             common, count = Counter(structures.values()).most_common(1)[0]
             structure = common if count > runner.f else ""
@@ -97,9 +103,9 @@ class SentUpdates(RoundUpdates):
                 self.reject(node, _describe_difference(structures[node], structure))
         if start is not None:
             self.template = start
-            self._match_start(_read_update(start))
+            self._match_start(original, [node for node in self.accepted if forms[node] != start_forms])
         elif self.accepted:
-            self.template = updates[self._convert_to_common_types(updates)]
+            self.template = updates[self._convert_to_common_types(updates, forms)]
 
     def separate_buffers(self, buffer_names: Sequence[str | int] | None, clips_statistics: bool) -> None:
         """Fix the senders of the round, and take the medians of their buffers."""
@@ -147,15 +153,18 @@ class SentUpdates(RoundUpdates):
     def describe_fault(self, row: int) -> str:
         return _describe_non_finite(self.models[row])
 
-    def restore(self, weights: Arrays, statistics: Changes, restore_common: Restore | None = None) -> Any:
-        """Return an aggregate of the weights with the buffers, in the form of one update; with `start`, the model."""
+    def restore(self, weights: Arrays, statistics: Changes, counted: Sequence[Mapping[Any, Any]] = ()) -> Any:
+        """Return an aggregate of the weights with the buffers, in the form of one update; with `start`, the model.
+
+        It keeps the numbers that are equal in all `counted` models.
+        """
         arrays = (weights or make_zero_update(self._select_weights(self.models[0]))) | self._buffers
         for name, change in statistics.items():
             arrays[name] = _convert_array(np.asarray(change), self._buffers[name])
         arrays |= {name: _add_start(arrays[name], old) for name, old in self.start.items()}
-        for name, array in arrays.items():
-            if restore_common and self.origin.get(name) is self.start.get(name):  # else it is a constant with Inf
-                restore_common(name, array)
+        if counted:
+            names = [name for name in arrays if self.origin.get(name) is self.start.get(name)]  # no constants with Inf
+            restore_equal_arrays(_sort_floats_first(arrays, names), counted)
         return self.restore_form(arrays)
 
     def restore_form(self, arrays: Arrays) -> Any:
@@ -194,47 +203,88 @@ class SentUpdates(RoundUpdates):
     @cached_property
     def rows(self) -> Rows:
         """The weights of the accepted updates, as they were sent."""
-        return Rows.of(list(map(self._select_weights, self.models)))
+        return self._make_rows(self.models)
 
     @cached_property
     def _rows(self) -> Rows | Shifted:
-        return Shifted(self.rows, self._select_weights(self.origin)) if self.origin else self.rows
+        return Shifted(self.rows, self._make_rows([self.origin])) if self.origin else self.rows
+
+    def _read_updates(
+        self, updates: Mapping[Any, Any], usual: Forms | None
+    ) -> tuple[dict[Any, Arrays], dict[Any, Forms]]:
+        """Return the arrays and the forms of each valid update. One with the forms of a valid one needs no check."""
+        # An earlier plain mean has made these counters floats.
+        counters = [name for name in find_counters(self.start) if is_floating(self.start[name])]
+        readable = {}
+        forms = {}
+        for node, update in updates.items():
+            if update is None:
+                continue
+            try:
+                arrays = _name_arrays(update)
+                if usual is not None and _has_forms(arrays, usual):
+                    forms[node] = usual
+                else:
+                    _check_arrays(arrays)
+                    for name in arrays.keys() & counters:
+                        arrays[name] = _convert_array(arrays[name], self.start[name])
+                    forms[node] = _list_forms(arrays)
+                    usual = usual or forms[node]
+                readable[node] = arrays
+            except RowsError as error:
+                self.reject(node, str(error))
+        return readable, forms
+
+    def _make_rows(self, models: Sequence[Mapping[Any, Leaf]]) -> Rows:
+        weights = list(map(self._select_weights, models))
+        operator = self._runner.operator
+        may_keep_views = operator.needs_server_loss or self._runner.server_loss is not None or operator.vector_names
+        plain = None if may_keep_views or not weights else read_plain_rows(weights, borrow=True)
+        return Rows.of(weights) if plain is None else Rows(*plain)
 
     def _select_weights(self, arrays: Mapping[Any, Leaf]) -> Arrays:
         return {name: arrays[name] for name in self._weight_names if name in arrays}
 
-    def _match_start(self, original: Arrays) -> None:
-        """Give the accepted models the types of `start`. `original` has the arrays of which `start` has copies."""
+    def _match_start(self, original: Arrays, unlike: Sequence[Any]) -> None:
+        """Give the accepted models the types of `start`, which only the `unlike` senders lack.
+
+        `original` has the arrays of which `start` has copies.
+        """
         loss = self._runner.server_loss
         may_be_overwritten = loss is not None and self._runner.pool is None and not is_validation_loss(loss)
+        addresses = set(_list_addresses(original))
         for arrays in self.accepted.values():
-            own = {name: x for name, x in arrays.items() if _locate_array(x) != _locate_array(original[name])}
-            if may_be_overwritten and any(map(_belongs_to_module, own.values())):  # the loss may load models into it
-                own = {name: copy_array(array) for name, array in own.items()}
-            arrays.update(self.start | own)
-        for name, start in self.start.items():
-            if not is_floating(start):
-                continue
-            is_constant = not is_finite(start)  # such as an attention mask, whose Inf must not become NaN
-            if is_constant:
-                self.origin[name] = make_zero_update(start)
+            shared = set()
+            if not addresses.isdisjoint(_list_addresses(arrays)):
+                shared = {name for name, x in arrays.items() if _locate_array(x) == _locate_array(original[name])}
+            if may_be_overwritten:
+                own = {name: array for name, array in arrays.items() if name not in shared}
+                if any(map(_belongs_to_module, own.values())):  # the loss may load models into it
+                    arrays |= {name: copy_array(array) for name, array in own.items()}
+            arrays |= {name: self.start[name] for name in shared}
+        for node in unlike:
+            arrays = self.accepted[node]
+            arrays |= {name: _convert_array(arrays[name], old) for name, old in self.start.items() if can_join(old)}
+        for name in _list_non_finite(self.start):  # such as an attention mask, whose Inf must not become NaN
+            start = self.start[name]
+            self.origin[name] = make_zero_update(start)
             for arrays in self.accepted.values():
-                array = _convert_array(arrays[name], start)
-                if is_constant:
-                    is_unchanged = array == start
-                    array = _subtract_start(array, start)
-                    array[is_unchanged] = 0
-                arrays[name] = array
+                is_unchanged = arrays[name] == start
+                change: Any = _subtract_start(arrays[name], start)
+                change[is_unchanged] = 0
+                arrays[name] = change
 
     def _compute_medians(self, names: Sequence[Any]) -> Arrays:
         """Return the median change of each of these buffers. Senders with NaN or Inf in one are rejected."""
+        example = self.origin or next(iter(self.accepted.values()))
+        groups = {group[0]: group for group in group_arrays(_sort_floats_first(example, names))}
+        origin = {key: join_group(self.origin, group) for key, group in groups.items()} if self.origin else {}
         rows = []
         for node, arrays in list(self.accepted.items()):
-            changes = {name: arrays[name] for name in names}
-            if self.origin:
-                changes = {name: _subtract_start(array, self.origin[name]) for name, array in changes.items()}
-            if fault := _describe_non_finite(changes):
-                self.reject(node, fault)
+            changes = {key: join_group(arrays, group) for key, group in groups.items()}
+            changes |= {key: _subtract_start(changes[key], start) for key, start in origin.items()}
+            if _list_non_finite(changes):
+                self.reject(node, _describe_non_finite(_split_groups(changes, example, groups.values())))
             else:
                 rows.append(changes)
         if not names or not rows:
@@ -242,15 +292,14 @@ class SentUpdates(RoundUpdates):
         operator = self._runner.operator
         rows += [make_zero_update(rows[0])] * (count_required_participants(operator, self._runner.f) - len(rows))
         median = make_buffer_median(operator, len(rows))
-        records = Records(rows, [glob.escape(str(name)) for name in names])
-        medians: Arrays = records.restore({}, lambda statistics: dict(median(statistics)) if statistics[0] else {})
-        return medians
+        records = Records(rows, [glob.escape(str(key)) for key in groups])
+        medians = records.restore({}, lambda statistics: dict(median(statistics)) if statistics[0] else {})
+        views = _split_groups(medians, example, groups.values())
+        return {name: copy_array(views[name]) for name in names}  # safetensors refuses arrays that share memory
 
-    def _convert_to_common_types(self, updates: Mapping[Any, Any]) -> Any:
+    def _convert_to_common_types(self, updates: Mapping[Any, Any], forms: Mapping[Any, Forms]) -> Any:
         """Convert the accepted arrays, and return a sender whose update had the common types and order of arrays."""
-        types = {
-            node: (type(updates[node]), *map(_describe_type, arrays.items())) for node, arrays in self.accepted.items()
-        }
+        types = {node: (type(updates[node]), forms[node]) for node in self.accepted}
         common = Counter(types.values()).most_common(1)[0][0]
         sender = next(node for node in types if types[node] == common)
         models = self.accepted[sender]
@@ -304,11 +353,30 @@ def _build_container(kind: str, arrays: Arrays) -> Any:
     return list(arrays.values()) if kind == "list" else arrays
 
 
+def _sort_floats_first(arrays: Mapping[Any, Leaf], names: Sequence[Any]) -> Arrays:
+    """Return these arrays in an order in which no integers interrupt a group."""
+    return {name: arrays[name] for name in names if is_floating(arrays[name])} | {name: arrays[name] for name in names}
+
+
+def _split_groups(joined: Mapping[Any, Leaf], example: Mapping[Any, Leaf], groups: Iterable[list[Any]]) -> Arrays:
+    """Return views by name. `joined` has each group under its first name."""
+    views: Arrays = {}
+    for group in groups:
+        views |= split_group(joined[group[0]], example, group)
+    return views
+
+
+def _list_non_finite(arrays: Mapping[Any, Leaf]) -> list[Any]:
+    names = []
+    for group in group_arrays({name: array for name, array in arrays.items() if is_floating(array)}):
+        if not is_finite(join_group(arrays, group)):
+            names += [name for name in group if not is_finite(arrays[name])]
+    return names
+
+
 def _describe_non_finite(arrays: Mapping[Any, Leaf]) -> str:
-    for name, array in arrays.items():
-        if is_floating(array) and not is_finite(array):
-            return f"{name!r} holds NaN or Inf"
-    return ""
+    names = _list_non_finite(arrays)
+    return f"{names[0]!r} holds NaN or Inf" if names else ""
 
 
 def _belongs_to_module(array: Any) -> bool:
@@ -319,22 +387,30 @@ def _belongs_to_module(array: Any) -> bool:
     return isinstance(array, torch.nn.Parameter) or array.requires_grad or shares_memory(array)
 
 
+def _list_addresses(arrays: Arrays) -> list[int]:
+    return [array.data_ptr() if isinstance(array, Tensor) else array.ctypes.data for array in arrays.values()]
+
+
 def _locate_array(array: Leaf) -> tuple[Any, ...]:
     if isinstance(array, Tensor):
         return array.data_ptr(), array.stride(), array.device
     return array.ctypes.data, array.strides
 
 
-def _copy_start(start: Any, structure: str) -> Arrays:
-    """Return copies of the arrays, since `server_loss` may load other values into them. Raises ArgumentError."""
+def _read_start(start: Any) -> Arrays:
     try:
-        arrays = _read_update(start)
+        return _read_update(start)
     except RowsError as error:
         raise ArgumentError(f"start must be the model that was sent, such as model.state_dict(): {error}") from None
-    if structure not in ("", _describe_structure(arrays)):
-        difference = _describe_difference(_describe_structure(arrays), structure)
+
+
+def _check_start(forms: Forms, expected: str) -> str:
+    """Return the structure of the start. Raises ArgumentError if earlier rounds had another."""
+    structure = _describe_structure(forms)
+    if expected not in ("", structure):
+        difference = _describe_difference(structure, expected)
         raise ArgumentError(f"start is another model than before ({difference}): use one RobustServer for each")
-    return {name: copy_array(array) for name, array in arrays.items()}
+    return structure
 
 
 def _subtract_start(array: Any, start: Any) -> Leaf:
@@ -348,33 +424,73 @@ def _subtract_start(array: Any, start: Any) -> Leaf:
 
 def _add_start(difference: Any, start: Any) -> Leaf:
     total = start + difference
-    return total.to(start.dtype) if isinstance(start, Tensor) else np.asarray(total, start.dtype)
+    if not isinstance(start, Tensor):
+        return np.asarray(total, start.dtype)
+    result: Tensor = total if total.dtype is start.dtype else total.to(start.dtype)
+    return result
 
 
 def _read_update(update: Any) -> Arrays:
     """Return the arrays of an update by name. Raises RowsError unless they are dense, with real numbers."""
-    if not isinstance(update, Tensor | np.ndarray | Mapping | list | tuple):
-        raise RowsError(f"it is a {type(update).__name__}, and no tensor, array, mapping or list")
-    try:
-        arrays = {SINGLE: update} if isinstance(update, Tensor | np.ndarray) else read_arrays(0, update)
-    except (TypeError, ValueError, OverflowError):
-        raise RowsError("it holds something else than arrays and numbers") from None
-    for name, array in arrays.items():
-        dtype = str(array.dtype).removeprefix("torch.")
-        if not isinstance(name, str) or not _is_dense(array) or not REAL_TYPES.fullmatch(dtype):
-            raise RowsError(f"{name!r} must be the name of a dense array of real numbers, and its dtype is {dtype}")
+    arrays = _name_arrays(update)
+    _check_arrays(arrays)
     return arrays
 
 
-def _is_dense(array: Leaf) -> bool:
+def _name_arrays(update: Any) -> Arrays:
+    if not isinstance(update, Tensor | np.ndarray | Mapping | list | tuple):
+        raise RowsError(f"it is a {type(update).__name__}, and no tensor, array, mapping or list")
+    try:
+        return {SINGLE: update} if isinstance(update, Tensor | np.ndarray) else read_arrays(0, update)
+    except (TypeError, ValueError, OverflowError):
+        raise RowsError("it holds something else than arrays and numbers") from None
+
+
+def _check_arrays(arrays: Arrays) -> None:
+    types = (_GET_TENSOR_TYPE(array) if isinstance(array, Tensor) else array.dtype for array in arrays.values())
+    examples = dict(zip(types, arrays.values(), strict=True)).values()  # a model has thousands of arrays, of few types
+    if not all(map(_is_dense_and_real, examples)) or set(map(type, arrays)) != {str}:
+        for name, array in arrays.items():
+            if not isinstance(name, str) or not _is_dense_and_real(array):
+                dtype = _name_dtype(array.dtype)
+                raise RowsError(f"{name!r} must be the name of a dense array of real numbers, and its dtype is {dtype}")
+
+
+def _name_dtype(dtype: object) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+def _is_dense_and_real(array: Leaf) -> bool:
+    if not REAL_TYPES.fullmatch(_name_dtype(array.dtype)):
+        return False
     if isinstance(array, np.ndarray):
         return True
     return array.layout == torch.strided and not (array.is_meta or array.is_nested or torch.nn.parameter.is_lazy(array))
 
 
-def _describe_structure(arrays: Arrays) -> str:
-    forms = {name: [list(array.shape), FLOAT if is_floating(array) else INTEGER] for name, array in arrays.items()}
-    return json.dumps(forms, sort_keys=True)
+def _iterate_forms(arrays: Arrays) -> Iterator[tuple[Any, ...]]:
+    return (_GET_TENSOR_FORM(x) if isinstance(x, Tensor) else (x.shape, x.dtype.str) for x in arrays.values())
+
+
+def _list_forms(arrays: Arrays) -> Forms:
+    return Forms(tuple(arrays), tuple(_iterate_forms(arrays)))
+
+
+def _has_forms(arrays: Arrays, forms: Forms) -> bool:
+    """It keeps no object for each array, since thousands of them would start the garbage collector."""
+    try:
+        return tuple(arrays) == forms.names and all(map(eq, _iterate_forms(arrays), forms.arrays))
+    except RuntimeError:  # a nested or lazy tensor has no shape
+        return False
+
+
+@lru_cache(maxsize=8)
+def _describe_structure(forms: Forms) -> str:
+    kinds = {}
+    for name, (shape, dtype, *_) in zip(*forms, strict=True):
+        is_float = dtype.is_floating_point if isinstance(dtype, torch.dtype) else np.dtype(dtype).kind == "f"
+        kinds[name] = [list(shape), FLOAT if is_float else INTEGER]
+    return json.dumps(kinds, sort_keys=True)
 
 
 def _describe_difference(actual: str, expected: str) -> str:

@@ -28,6 +28,7 @@ from byzflow.registry.spec import parse
 Leaf = Tensor | np.ndarray[Any, Any]
 Arrays = dict[Any, Leaf]
 NUMBERS = (float, int)
+WILDCARDS = frozenset("*?[")
 ARRAY_TYPES = frozenset({Tensor, np.ndarray})
 
 
@@ -128,8 +129,14 @@ def copy_array(array: Leaf) -> Leaf:
 
 def _match_patterns(arrays: Arrays, patterns: Sequence[str | int]) -> list[Any]:
     names = []
+    by_text: dict[str, list[Any]] = {}
+    for name in arrays:
+        by_text.setdefault(str(name), []).append(name)
     for pattern in [patterns] if isinstance(patterns, str | int) else patterns:
-        matches = [name for name in arrays if fnmatchcase(str(name), str(pattern))]
+        if WILDCARDS.isdisjoint(str(pattern)):
+            matches = by_text.get(str(pattern), [])
+        else:
+            matches = [name for name in arrays if fnmatchcase(str(name), str(pattern))]
         if not matches:
             keys = ", ".join(map(str, list(arrays)[:5]))
             raise SpecError(f"buffer_names: {pattern!r} matches no array; the keys begin with {keys}")

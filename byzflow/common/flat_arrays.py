@@ -10,8 +10,10 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, UntypedStorage
 
+from byzflow.common.array_groups import join_group
 from byzflow.errors import RowsError
 from byzflow.layout import CPU, Layout, Leaf
 
@@ -67,6 +69,18 @@ class FlatArrays(Sequence[Tensor]):
             latest = self._latest = index, flat if flat.ndim == 1 else flat.reshape(-1)
         return latest[1]
 
+    def join(self, indices: Sequence[int]) -> Tensor:
+        """Return consecutive arrays as one flat tensor."""
+        if not isinstance(self._arrays[0], Tensor):
+            return view_as_tensor(join_group(self._arrays, indices).reshape(-1))
+        self._check_tensors(self._arrays[indices[0] : indices[-1] + 1])
+        joined: Tensor = join_group(self._arrays, indices)
+        return joined.detach().reshape(-1)
+
+    def _check_tensors(self, tensors: Sequence[Tensor]) -> None:
+        if not self._is_borrowed or 0 in map(Tensor.data_ptr, tensors):  # a freed storage has the address 0
+            check_storage(tensors)
+
     def list_addresses(self) -> list[int]:
         """Return the address of each array."""
         if self._arrays and isinstance(self._arrays[0], Tensor):
@@ -82,6 +96,43 @@ class FlatArrays(Sequence[Tensor]):
         if (sizes := [*map(UntypedStorage.nbytes, self._storages)]) != self._checked_sizes:
             check_storage(self._arrays)
             self._checked_sizes = sizes
+
+
+class VectorParts(FlatArrays):
+    """The arrays of a row that is one contiguous vector. Array k is `vector[bounds[k] : bounds[k + 1]]`."""
+
+    def __init__(self, vector: Tensor, bounds: NDArray[np.int64]) -> None:
+        super().__init__([vector], [vector.dtype] * (len(bounds) - 1))
+        self._bounds = bounds
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return VectorParts, (self._arrays[0], self._bounds)
+
+    def __len__(self) -> int:
+        return len(self.dtypes)
+
+    def __getitem__(self, index: Any) -> Any:
+        indices = range(len(self))[index]
+        return tuple(self[k] for k in indices) if isinstance(indices, range) else self.join([indices])
+
+    def join(self, indices: Sequence[int]) -> Tensor:
+        vector: Tensor = self._arrays[0]
+        return vector[self._bounds.item(indices[0]) : self._bounds.item(indices[-1] + 1)]
+
+    def list_addresses(self) -> list[int]:
+        (first,) = super().list_addresses()
+        addresses: list[int] = (first + self._bounds[:-1] * self.dtypes[0].itemsize).tolist()
+        return addresses
+
+
+def join_leaves(source: Sequence[Tensor], indices: Sequence[int]) -> Tensor:
+    """Return consecutive leaves of a row as one flat tensor. Raises RowsError if a storage is too short."""
+    if isinstance(source, FlatArrays):
+        return source.join(indices)
+    leaves = [source[k] for k in indices]
+    check_storage(leaves)
+    joined: Tensor = join_group(leaves, range(len(leaves)))
+    return joined
 
 
 class _WritableView:

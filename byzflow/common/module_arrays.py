@@ -42,16 +42,19 @@ def is_plain_tensor(array: object) -> TypeGuard[Tensor]:
 
 def get_saved_buffers(module: nn.Module, prefix: str = "") -> dict[str, Tensor]:
     """Return the buffers that a model's file holds, under their names or others. They are no copies."""
-    state_dict = module.state_dict()
-    names = set(map(strip_wrappers, state_dict))  # some wrappers hide their prefix there
-    places = set(map(locate_array, state_dict.values())) - {None}
-    unpersistent = set(map(id, list_unpersistent_buffers(module)))  # one may be a view of a parameter
-    saved = {}
-    for name, buffer in module.named_buffers():
-        is_saved = strip_wrappers(name) in names or (id(buffer) not in unpersistent and locate_array(buffer) in places)
-        if is_saved and not nn.parameter.is_lazy(buffer) and buffer.numel():
-            saved[prefix + name] = buffer.data
-    return saved
+    buffers = dict(module.named_buffers())
+    state_dict = module.state_dict() if buffers else {}
+    hidden = buffers.keys() - state_dict.keys()
+    if hidden:
+        names = set(map(strip_wrappers, state_dict))  # some wrappers hide their prefix there
+        places = set(map(locate_array, state_dict.values())) - {None}
+        unpersistent = set(map(id, list_unpersistent_buffers(module)))  # one may be a view of a parameter
+        for name in hidden:
+            buffer = buffers[name]
+            is_renamed = id(buffer) not in unpersistent and locate_array(buffer) in places
+            if strip_wrappers(name) not in names and not is_renamed:
+                del buffers[name]
+    return {prefix + name: x.data for name, x in buffers.items() if not nn.parameter.is_lazy(x) and x.numel()}
 
 
 def locate_array(array: object) -> tuple[int, torch.Size] | None:

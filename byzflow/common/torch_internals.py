@@ -24,6 +24,7 @@ from byzflow.common.private_names import PrivateNames, check_private_names
 
 MODEL_NAMES = (
     PrivateNames("torch", "_C _foreach_copy_ _log_softmax_backward_data"),
+    PrivateNames("torch._utils", "_flatten_dense_tensors"),
     PrivateNames("torch:_C", "_storage_Use_Count"),
     PrivateNames("torch:UntypedStorage", "_cdata"),
     PrivateNames("torch.nn:Module", "_buffers _forward_hooks _forward_pre_hooks _metadata _modules _parameters"),
@@ -35,7 +36,6 @@ MODEL_NAMES = (
 DISTRIBUTED_NAMES = (
     PrivateNames("torch:Tensor", "_version"),
     PrivateNames("torch:_C._functions.TanhBackward0", "_raw_saved_result"),
-    PrivateNames("torch._utils", "_flatten_dense_tensors"),
     PrivateNames("torch.autograd:Variable._execution_engine", "queue_callback"),
     PrivateNames("torch.nn.modules.batchnorm", "_NormBase"),
     PrivateNames(

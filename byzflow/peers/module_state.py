@@ -6,9 +6,12 @@ import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
+from itertools import accumulate, compress, pairwise, starmap
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.utils.parametrize import ParametrizationList
 
@@ -76,6 +79,8 @@ class ModuleState:
         self._integer_shapes = {name: array.shape for name, array in buffers.items() if _needs_int64(name, array)}
         self._float_shapes = {name: array.shape for name, array in buffers.items() if name not in self._integer_shapes}
         self._dtype = torch.float64 if torch.float64 in self.dtypes.values() else torch.float32
+        self._bounds = list(accumulate((shape.numel() for shape in self.layers.values()), initial=0))
+        self._slices = dict(zip(self.layers, starmap(slice, pairwise(self._bounds)), strict=True))
 
     @property
     def buffer_names(self) -> list[str]:
@@ -167,11 +172,37 @@ class ModuleState:
         """Return views of a state's parameters and buffers."""
         return split_vector(state.parameters, self.layers) | self.split_buffers(state)
 
-    def round_state(self, state: State) -> Iterable[tuple[str, Tensor]]:
-        """Yield the arrays that `read` would return after loading this state."""
-        dtypes = self.dtypes | self._buffer_dtypes
-        for name, array in self.split_state(state).items():
-            yield name, array.to(dtypes[name]).to(array.dtype)
+    def view_layer(self, parameters: Tensor, name: str) -> Tensor:
+        """Return a flat view of one array in a state's parameters."""
+        return parameters[self._slices[name]]
+
+    def round_layer(self, parameters: Tensor, name: str) -> Tensor:
+        """Return the flat array that `read` would return after loading these parameters."""
+        return self.view_layer(parameters, name).to(self.dtypes[name]).to(parameters.dtype)
+
+    def round_buffers(self, state: State) -> tuple[Tensor, Tensor]:
+        """Return the buffers and the integers that `read` would return after loading this state."""
+        buffers = _round_arrays(state.buffers, self._float_shapes, self._buffer_dtypes)
+        return buffers, _round_arrays(state.integers, self._integer_shapes, self._buffer_dtypes)
+
+    def mark_changed_layers(self, start: Tensor, models: Sequence[Tensor]) -> NDArray[np.bool_]:
+        """Return whether each model's parameters differ from a loaded `start`, (models, layers).
+
+        Training changes nearly every number, so the first one of a layer usually decides.
+        """
+        bounds = np.array(self._bounds)
+        is_filled = bounds[:-1] < bounds[1:]
+        firsts = torch.from_numpy(bounds[:-1][is_filled])
+        loaded = _round_numbers(start[firsts], list(compress(self.dtypes.values(), is_filled)), 1)
+        is_changed = np.zeros((len(models), len(self.layers)), bool)
+        for row, model in zip(is_changed, models, strict=True):
+            row[is_filled] = (model[firsts] != loaded).numpy()
+        names = list(self.layers)
+        for layer in np.flatnonzero(~is_changed.all(0)):
+            loaded = self.round_layer(start, names[layer])
+            for index in np.flatnonzero(~is_changed[:, layer]).tolist():
+                is_changed[index, layer] = not self.view_layer(models[index], names[layer]).equal(loaded)
+        return is_changed
 
     def name_arrays(self, state: State) -> dict[str, Tensor]:
         """Return a state as the part of a state dict that it holds. The parameters are views."""
@@ -310,9 +341,23 @@ def _widen_dtype(dtype: torch.dtype) -> torch.dtype:
     return torch.promote_types(dtype, torch.float32) if dtype.is_floating_point else dtype
 
 
+def _round_arrays(vector: Tensor, shapes: Mapping[str, torch.Size], dtypes: Mapping[str, torch.dtype]) -> Tensor:
+    return _round_numbers(vector, [dtypes[name] for name in shapes], [shape.numel() for shape in shapes.values()])
+
+
+def _round_numbers(vector: Tensor, dtypes: Sequence[torch.dtype], counts: Sequence[int] | int) -> Tensor:
+    """Return a copy of a vector in which so many numbers have passed through each dtype."""
+    rounded = vector.clone()
+    for dtype in set(dtypes):
+        places = torch.from_numpy(np.repeat([other is dtype for other in dtypes], counts))
+        rounded[places] = vector[places].to(dtype).to(vector.dtype)
+    return rounded
+
+
 def split_vector(vector: Tensor, shapes: Mapping[str, torch.Size]) -> dict[str, Tensor]:
     parts = vector.split_with_sizes([shape.numel() for shape in shapes.values()])
-    return {name: part.view(shape) for (name, shape), part in zip(shapes.items(), parts, strict=True)}
+    pairs = zip(shapes.items(), parts, strict=True)
+    return {name: part if len(shape) == 1 else part.view(shape) for (name, shape), part in pairs}
 
 
 def _flatten(arrays: list[Tensor], dtype: torch.dtype) -> Tensor:

@@ -5,16 +5,16 @@ from __future__ import annotations
 import glob
 import json
 from collections.abc import Collection, Mapping
-from itertools import accumulate
+from itertools import accumulate, compress
 from logging import getLogger
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from byzflow.common.module_arrays import locate_array, strip_wrappers
 from byzflow.peers.mixer import Received
-from byzflow.peers.module_state import ModuleState, split_vector
-from byzflow.peers.network.messages import NodeId
+from byzflow.peers.module_state import ModuleState
 
 log = getLogger("byzflow")
 SAMPLED_NUMBERS = 4096  # of each array, so that a large frozen model costs little
@@ -42,14 +42,16 @@ class ModuleWarnings:
     def check_unshared(self) -> None:
         if repaired := self._module.repair_local():
             log.warning("the local arrays %s held NaN, and got their last finite values", format_names(repaired))
-        changed = list_changed(self._frozen, self._module.find_frozen())
-        layers = {name.rpartition(".")[0] for name in changed} - {""}  # a bias may follow its weight much later
-        changed = [name for name in self._frozen if name in changed or name.rpartition(".")[0] in layers]
-        problem = (
-            "frozen parameters have changed ({}). They are not sent, so they may differ between peers and block a "
-            "restart. If eval() merges adapters into them, mix in training mode"
-        )
-        self._warn(changed, problem, self._module.find_arrays()[0])
+        if self._frozen:
+            changed = list_changed(self._frozen, self._module.find_frozen())
+            layers = {name.rpartition(".")[0] for name in changed} - {""}  # a bias may follow its weight much later
+            names = set(changed)
+            changed = [name for name in self._frozen if name in names or name.rpartition(".")[0] in layers]
+            problem = (
+                "frozen parameters have changed ({}). They are not sent, so they may differ between peers and block a "
+                "restart. If eval() merges adapters into them, mix in training mode"
+            )
+            self._warn(changed, problem, self._module.find_arrays()[0] if changed else ())
         if self._unsaved:
             problem = "training changes buffers that state_dict omits, or copies to other names ({}), so none is mixed"
             changed = list_changed(self._unsaved, self._module.find_unsaved())
@@ -57,34 +59,40 @@ class ModuleWarnings:
 
     def check_round(self, received: Received, index: int, f: int) -> None:
         module = self._module
-        start = module.split_buffers(received.start)
-        own = module.split_buffers(received.trained[index])
-        tables = [name for name, array in own.items() if array.squeeze().ndim > 1 and _has_changed(array, start[name])]
+        tables = [name for name, shape in module.buffer_shapes.items() if len(shape) - shape.count(1) > 1]
+        if tables:
+            start = module.split_buffers(received.start)
+            own = module.split_buffers(received.trained[index])
+            tables = [name for name in tables if _has_changed(own[name], start[name])]
         problem = "training changes buffers that become medians ({}), which ruins a queue or a memory bank"
-        self._warn(tables, problem, [*module.layers, *own])
+        self._warn(tables, problem, [*module.layers, *module.buffer_shapes])
         problem = f"at most f={f} peers train some parameters ({{}}), so a robust mix discards that training"
         self._warn(self._list_rarely_trained(received, index, f), problem, module.layers)
 
     def _list_rarely_trained(self, received: Received, index: int, f: int) -> list[str]:
         """Return the parameters that at most f peers have trained, if this peer has trained one of them."""
-        layers = self._module.layers
-        models = {node: split_vector(state.parameters, layers) for node, state in received.trained.items()}
-        active: set[NodeId] = set()
+        module = self._module
+        start = received.start.parameters
+        models = [state.parameters for state in received.trained.values()]
+        names = list(module.layers)
+        is_trained = module.mark_changed_layers(start, models)
+        if received.round == 0:  # later, the peers start from slightly different models
+            for name, is_trainer in zip(names, is_trained.T, strict=True):
+                loaded = module.round_layer(start, name)
+                arrays = [module.view_layer(model, name) for model in compress(models, is_trainer)]
+                changes = np.array([float(array.dist(loaded).nan_to_num(0, 0)) for array in arrays])
+                is_trainer[is_trainer.copy()] = changes > MAX_DECAY_RATIO * changes.max(initial=0)
+        counts = is_trained.sum(0)
+        own_row = list(received.trained).index(index)
         rare = {}
-        for name, start in split_vector(received.start.parameters, layers).items():
-            dtype = self._module.dtypes[name]
-            loaded = start.to(dtype).to(start.dtype)
-            changes = {node: 1.0 for node, model in models.items() if not torch.equal(model[name], loaded)}
-            if received.round == 0:  # later, the peers start from slightly different models
-                changes = {node: float(models[node][name].dist(loaded).nan_to_num(0, 0)) for node in changes}
-            limit = MAX_DECAY_RATIO * max(changes.values(), default=0)
-            trainers = [node for node, change in changes.items() if change > limit]
-            active.update(trainers)
-            if 0 < len(trainers) <= f:  # rounding errors alone move a bias before BatchNorm
-                tolerances = 8 * torch.finfo(dtype).eps, ROUNDING_ERROR
-                if not all(models[node][name].allclose(loaded, *tolerances) for node in trainers):
-                    rare[name] = index in trainers
-        return list(rare) if len(active) > f and any(rare.values()) else []
+        for layer in np.flatnonzero((counts > 0) & (counts <= f)):  # rounding errors alone move a bias before BatchNorm
+            name = names[layer]
+            loaded = module.round_layer(start, name)
+            arrays = [module.view_layer(model, name) for model in compress(models, is_trained[:, layer])]
+            tolerances = 8 * torch.finfo(module.dtypes[name]).eps, ROUNDING_ERROR
+            if not all(array.allclose(loaded, *tolerances) for array in arrays):
+                rare[name] = is_trained[own_row, layer]
+        return list(rare) if is_trained.any(1).sum() > f and any(rare.values()) else []
 
     def _warn(self, names: Collection[str], problem: str, all_names: Collection[str]) -> None:
         if self._named.issuperset(names):

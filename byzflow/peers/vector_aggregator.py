@@ -15,7 +15,15 @@ from torch import Tensor
 
 from byzflow.aggregation.attack_extras import list_inner_operators
 from byzflow.aggregation.exclusion import can_exclude, list_damped, list_exclusions
-from byzflow.aggregation.layers import Layers, count_coordinates, join_layers, needs_layers, split_extras, split_layers
+from byzflow.aggregation.layers import (
+    Layers,
+    count_coordinates,
+    join_layers,
+    needs_layers,
+    split_extras,
+    split_layers,
+    view_as_layers,
+)
 from byzflow.aggregation.monitor import Observation
 from byzflow.aggregation.monitor_sample import sample_updates
 from byzflow.aggregation.participation import Neutral, aggregate_round, resolve_aggregator
@@ -306,9 +314,20 @@ class VectorCall(RoundUpdates):
         if narrow and rows:
             rows = _view_as_float32(rows)
         elif self.layers:
-            rows = [split_layers(vector, self.layers) for vector in rows]
-        self.args = receiver.operator, rows, len(absent)
+            rows = view_as_layers(rows, self.layers)
+        self._operator = receiver.operator
+        self._rows = rows
+        self._absent_count = len(absent)
+        self._is_split = bool(self.layers) and not narrow
         self._add_inputs(weights, losses, server, start)
+
+    @property
+    def args(self) -> tuple[Operator, Any, int]:
+        """The first arguments of `aggregate_round`, with plain rows that a pool can send and a ledger can store."""
+        rows = self._rows
+        if self._is_split and self.layers:
+            rows = [split_layers(vector, self.layers) for vector in self.vectors.values()]
+        return self._operator, rows, self._absent_count
 
     def _add_inputs(self, weights: PerNode, losses: PerNode, server: Any, start: Any) -> None:
         receiver = self.receiver
@@ -332,11 +351,11 @@ class VectorCall(RoundUpdates):
     def add_extras(self, extras: Mapping[str, Any]) -> dict[str, Any]:
         """Add the receiver's extras to those of the call, and return the options."""
         extras = {**extras, **self.options["extras"]}
-        self.options["extras"] = split_extras(self.args[0], extras, self.layers) if self.layers else extras
+        self.options["extras"] = split_extras(self._operator, extras, self.layers) if self.layers else extras
         return self.options
 
     def aggregate(self, extras: dict[str, Any]) -> Aggregation:
-        return self.step or aggregate_round(*self.args, **self.add_extras(extras))
+        return self.step or aggregate_round(self._operator, self._rows, self._absent_count, **self.add_extras(extras))
 
     def observe(self, rows: Sequence[int]) -> Observation | None:
         receiver = self.receiver
