@@ -27,7 +27,7 @@ from byzflow.aggregation.attack_extras import list_stages
 from byzflow.aggregation.exclusion import list_exclusions
 from byzflow.aggregation.layers import needs_layers
 from byzflow.aggregation.operator_trial import compute_sample_loss
-from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.receiver import Receiver
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.engine.declared_state import get_declared_state, get_sender_state
 from byzflow.engine.extras import COMMON_EXTRAS, RowNumbers, get_declared_extras, get_per_row_extras
@@ -230,17 +230,17 @@ def _check_sender_state(operator: Operator) -> None:
     """Run rounds with one lasting outlier, so that the state is read again and exclusions are explained."""
     if not get_sender_state(operator) or isinstance(operator.parts[-1], Attack):
         return
-    runner = RoundRunner(operator)
+    receiver = Receiver(operator)
     rows = make_sample_rows(operator)
     rows[-1] *= -10
     senders = range(len(rows))
     for _ in range(STATE_ROUNDS):
-        result = operator.explain(rows, **make_sample_extras(operator, rows) | runner.collect_extras(senders))
-        runner.state = index_state_by_node(result.state, senders, runner.state)
+        result = operator.explain(rows, **make_sample_extras(operator, rows) | receiver.collect_extras(senders))
+        receiver.state = index_state_by_node(result.state, senders, receiver.state)
         for name in get_sender_state(operator).keys() & result.state.keys():
             is_nan = any(entry is not None and entry.isnan().any() for entry in result.state[name])
             assert not is_nan, f"{operator}: state.{name} holds NaN, although all updates are finite"
-        exclusions = runner.list_exclusions(senders)
+        exclusions = receiver.list_exclusions(senders)
     assert len(exclusions) < len(rows), f"{operator}: explain_exclusion must return None for a client that counts"
 
 

@@ -17,6 +17,7 @@ from byzflow.operators import Operator
 # Recent senders keep their whole history, which takes up to 8 kB each.
 MIN_RECENT_SENDERS = 2000
 MIN_RECENT_ROUNDS = 10
+MAX_REMEMBERED_NEIGHBOURS = 1000
 LASTING_KEYS = ("rounds", "score", "evidence", "source", "note", "note source", "is_long", "longest")
 
 
@@ -61,6 +62,13 @@ def drop_departed(operator: Operator, state: State, members: Collection[Any]) ->
         oldest = departed[: max(0, len(departed) - len(members))]
         for node in set(oldest).difference(list_exclusions(operator, state, oldest) or ()):
             del table[node]
+
+
+def drop_old_neighbours(operator: Operator, state: dict[str, Any]) -> None:
+    """Keep only the latest neighbours that have a state. Those of a peer may change in each round."""
+    for name in get_sender_state(operator).keys() & state.keys():
+        known = [(node, entry) for node, entry in state[name].items() if entry is not None]
+        state[name] = ByNode(known[-MAX_REMEMBERED_NEIGHBOURS:])
 
 
 def _iterate_old(table: ByNode, round_size: int) -> Iterator[Any]:

@@ -5,18 +5,20 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 from logging import INFO, WARNING
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from byzflow.aggregation.round_runner import RoundRunner
 from byzflow.aggregation.server_loss import MAX_VALIDATED
+
+if TYPE_CHECKING:
+    from byzflow.aggregation.receiver import Receiver
 
 SLOW_VALIDATION_S = 10.0
 REMEDIES = {MAX_VALIDATED: "set max_validated=4", "pool": "pass a pool of GPUs or other machines"}
 
 
 class LossCalls:
-    def __init__(self, runner: RoundRunner) -> None:
-        self._runner = runner
+    def __init__(self, receiver: Receiver) -> None:
+        self._receiver = receiver
         self._count = 0
         self._seconds = 0.0
         self._reported_seconds = 0.0
@@ -27,30 +29,30 @@ class LossCalls:
 
     def compute_losses(self, models: Iterable[Any]) -> list[Any]:
         self._last_time = time.perf_counter()
-        if self._runner.pool is not None:
-            return list(self._runner.pool.compute_losses(models, self._record_call))
-        return [self._record_call(self._runner.server_loss(model)) for model in models]
+        if self._receiver.pool is not None:
+            return list(self._receiver.pool.compute_losses(models, self._record_call))
+        return [self._record_call(self._receiver.server_loss(model)) for model in models]
 
     def log_cost(self) -> None:
         if self._count:
-            self._runner.log_once("cost", INFO, f"validation took {self._describe_cost()}")
+            self._receiver.log.log_once("cost", INFO, f"validation took {self._describe_cost()}")
 
     def _record_call(self, result: Any) -> Any:
         now = time.perf_counter()
         self._seconds += now - self._last_time
         self._last_time = now
         self._count += 1
-        self._runner._loss_check.record_digits(result)
+        self._receiver.loss_check.record_digits(result)
         if self._seconds > self._reported_seconds + SLOW_VALIDATION_S:
             self._reported_seconds = self._seconds
-            self._runner.log_round(INFO, f"still validating, after {self._describe_cost()}")
+            self._receiver.log.log_round(INFO, f"still validating, after {self._describe_cost()}")
             remedies = "evaluate fewer samples"
-            for option in self._runner.host.faster_validation:
-                if option != MAX_VALIDATED or option in self._runner.operator.accepts:
+            for option in self._receiver.host.faster_validation:
+                if option != MAX_VALIDATED or option in self._receiver.operator.accepts:
                     remedies += f", or {REMEDIES[option]}"
             problem = f"validation takes over {SLOW_VALIDATION_S:g} s"
-            self._runner.log_once("slow", WARNING, f"{problem}. To shorten it, {remedies}")
+            self._receiver.log.log_once("slow", WARNING, f"{problem}. To shorten it, {remedies}")
         return result
 
     def _describe_cost(self) -> str:
-        return f"{self._count} calls of {self._runner.host.loss_option} and {self._seconds:.1f} s"
+        return f"{self._count} calls of {self._receiver.host.loss_option} and {self._seconds:.1f} s"

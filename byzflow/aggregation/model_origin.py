@@ -15,8 +15,8 @@ from typing import Any, Literal
 import numpy as np
 
 from byzflow.aggregation.participation import count_required_participants
+from byzflow.aggregation.receiver import Receiver
 from byzflow.aggregation.sent_updates import SentUpdates, pack_update
-from byzflow.aggregation.session import ServerSession
 from byzflow.aggregation.whole_models import (
     MAX_RELATIVE_DISTANCE,
     Floats,
@@ -28,6 +28,7 @@ from byzflow.aggregation.whole_models import (
     sketch_rows,
 )
 from byzflow.errors import RowsError
+from byzflow.operators import Operator
 from byzflow.rows import Rows
 
 log = getLogger("byzflow")
@@ -49,26 +50,28 @@ class ModelOrigin:
     start: Any = None
     """The origin in the form of an update, or None for zero."""
 
-    def __init__(self, sent: SentUpdates, runner: ServerSession, memory: Mapping[str, Any]) -> None:
+    def __init__(
+        self, sent: SentUpdates, receiver: Receiver, aggregator: str | Operator, memory: Mapping[str, Any]
+    ) -> None:
         self._sent = sent
-        self._runner = runner
+        self._receiver = receiver
         self._memory = memory
-        self._can_shift = can_shift(runner.rule.aggregator, runner.operator)
+        self._can_shift = can_shift(aggregator, receiver.operator)
         self._kind: Kind = memory.get("kind", "unknown")
         self._seed: int | None = memory.get("seed")
         self._trace: dict[str, Any] = {}  # of this round, for the next one
         sample = sample_rows(sent.rows) if sent.has_rows else np.empty((0, 0))
-        self._is_short = len(sample) < count_required_participants(runner.operator, runner.f)
+        self._is_short = len(sample) < count_required_participants(receiver.operator, receiver.f)
         sketch = np.empty((0, 0))
-        if not self._is_short and agree_closely(sample, runner.f):  # ordinary gradients cost no further pass
+        if not self._is_short and agree_closely(sample, receiver.f):  # ordinary gradients cost no further pass
             sketch = self._sketch(sent.rows)
         if len(sketch):
             self._observe(sketch)
         elif self._kind == "models" and not self._is_short:
             self._kind = "unknown"
         if self._kind == "differences" and "last" in memory:
-            runner.state = {}  # its evidence was measured from the wrong origin
-        is_in_doubt = self._kind == "unknown" and runner.server_loss is not None  # it would validate the wrong step
+            receiver.state = {}  # its evidence was measured from the wrong origin
+        is_in_doubt = self._kind == "unknown" and receiver.server_loss is not None  # it would validate the wrong step
         if not self._can_shift or self._kind == "differences" or is_in_doubt:
             return
         if self._is_short:
@@ -88,8 +91,8 @@ class ModelOrigin:
         if self._kind == "models" and self._memory.get("kind") != "models":
             level, effect = INFO, "so they are measured from the last result"
             if not self._can_shift:
-                level, effect = WARNING, f"in which {self._runner.operator} may miss an attack"
-            number = self._runner.round_index + 1
+                level, effect = WARNING, f"in which {self._receiver.operator} may miss an attack"
+            number = self._receiver.round_index + 1
             log.log(level, "round %d: the updates look like whole models, %s: %s", number, effect, PASS_START)
         return memory
 
@@ -104,7 +107,7 @@ class ModelOrigin:
 
     def _follows_result(self, sketch: Floats, limit: float) -> bool:
         result = self._memory.get("result", ())
-        return len(result) == sketch.shape[1] and is_near(sketch, result, self._runner.f, limit)
+        return len(result) == sketch.shape[1] and is_near(sketch, result, self._receiver.f, limit)
 
     @np.errstate(all="ignore")
     def _observe(self, sketch: Floats) -> None:
@@ -147,15 +150,15 @@ class ModelOrigin:
         if self._kind == "unknown":
             if len(memory.get("result", ())) < MIN_TELLING_COORDINATES:
                 return None
-            if usable <= self._runner.f:
+            if usable <= self._receiver.f:
                 raise RowsError(
-                    f"{usable} updates are too few for f={self._runner.f}, and the earlier ones may be whole models: "
+                    f"{usable} updates are too few for f={self._receiver.f}, and the earlier ones may be whole models: "
                     f"{PASS_START}, or with zeros for differences"
                 )
         return self._sent.unpack_update(memory["last"])
 
     def _find_median(self) -> Any:
-        centre = find_centre(self._sent.rows, self._runner.f, self._runner.f + 1, self._limit)
+        centre = find_centre(self._sent.rows, self._receiver.f, self._receiver.f + 1, self._limit)
         return None if centre is None else self._sent.restore(centre, {})
 
 

@@ -1,53 +1,46 @@
-"""The monitor of a server: the standing of each sender, and warnings of updates that the aggregator serves badly."""
+"""A receiver's answer for each sender: excluded, suspect or unusual. No aggregator reads it."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+import math
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
+from logging import WARNING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-import numpy as np
-from numpy.typing import NDArray
-
-from byzflow.aggregation.concentration import describe_concentration
-from byzflow.common.name_lists import join_names
-from byzflow.engine.array_passes import ArrayPasses
+from byzflow.aggregation import absent_senders, suspects
+from byzflow.aggregation.exclusion import (
+    list_damped,
+    list_exclusions,
+    list_harmful,
+    may_change_in_absence,
+    report_server_loss,
+    report_state,
+)
+from byzflow.aggregation.sender_history import declares_history
+from byzflow.aggregation.state import update_table
+from byzflow.aggregation.trusted_nodes import is_plain_mean
+from byzflow.aggregation.update_warnings import Observation, UpdateWarnings, count_identical
 from byzflow.engine.declared_state import Exclusion
-from byzflow.engine.screening import ScreenedMixing
-from byzflow.errors import sanitize_line
-from byzflow.operators import Operator
-from byzflow.rows import AnyRows, Rows
-from byzflow.verdicts.hosts import RoundHost
-from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS
+from byzflow.engine.result import Aggregation
+from byzflow.records.record import Basis
+from byzflow.verdicts.evidence import FILTERED, SENTENCES, Source, is_credible
+from byzflow.verdicts.protection import UNSUITABLE, WRONG
+from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
 
-# An odd number also finds an attack in each second round.
-ROUNDS_BETWEEN_CHECKS = 5
-MIN_COORDINATES = 200
-MAX_DENSITY = 0.25
-# Only coordinates that anybody changes count, so frozen layers make no update sparse.
-MAX_SHARED_DENSITY = 0.7
-SPARSE = (
-    "the updates are sparse, as with top-k compression or large embeddings, so they are hard to compare, and an "
-    "attacker may stay unnoticed. "
-)
-UNCHANGED = (
-    "no participant changed the model: the learning rate is 0, or the steps are too small for the precision of its "
-    "numbers"
-)
+if TYPE_CHECKING:
+    from byzflow.aggregation.receiver import Receiver
 
 
-class Observation(NamedTuple):
-    """The finite updates of a round. `sample` has some of their coordinates, (n, k), and `view_rows` returns all.
+class Findings(NamedTuple):
+    """The fields of a `RoundRecord` that judge its senders."""
 
-    `sizes`, `losses` and `models` are as in `judge_updates`.
-    """
-
-    senders: Sequence[Hashable]
-    sample: NDArray[Any]
-    view_rows: Callable[[], AnyRows]
-    sizes: Sequence[float] = ()
-    losses: Sequence[float] = ()
-    models: Sequence[NDArray[Any]] = ()
+    excluded: dict[Any, str]
+    suspects: dict[Any, str] | None
+    unusual: dict[Any, str]
+    validation: str | None
+    basis: Basis
 
 
 class Standings:
@@ -73,87 +66,159 @@ class Standings:
 
 
 class Monitor:
-    def __init__(self) -> None:
-        self._rounds = 0
-        self._sparse_rounds = 0  # in a row
-        self._frozen_rounds = Counter[str]()  # by array
-        self._has_warned: set[str] = set()
+    """Compares a sample of each round's updates. Its evidence is a part of the receiver's state."""
 
-    def list_warnings(
+    _standings: Standings | None = None  # of the state that the receiver owns
+    _senders: Sequence[Any] = ()  # of the last round
+    _step: tuple[int, Basis] = (-1, Basis())  # the index of the last round with a result, and the facts of its step
+
+    @cached_property
+    def _warnings(self) -> UpdateWarnings:
+        return UpdateWarnings()
+
+    def observe_round(
         self,
-        operator: Operator,
-        f: int,
-        updates: Observation,
-        frozen: Mapping[str, Collection[Hashable]],
-        aggregate: Any,
-        host: RoundHost,
-    ) -> list[str]:
-        """Return the new warnings after a round. `frozen` has the senders that change each frozen array."""
-        if not f or len(updates.senders) <= 2 * f:  # missing senders vote for no change, and lower all limits
-            return []
-        self._rounds += 1
-        warnings = {}
-        if self._rounds <= MIN_COMPARED_ROUNDS and _are_zero(updates):  # later, the model may have converged
-            warnings["unchanged"] = UNCHANGED
-        if self._rounds % ROUNDS_BETWEEN_CHECKS == 1 and "concentrated" not in self._has_warned:
-            warnings["concentrated"] = describe_concentration(operator, updates.senders, updates.view_rows)
-        if isinstance(operator.parts[-1], ScreenedMixing) and not operator.needs_server_loss:
-            self._sparse_rounds = self._sparse_rounds + 1 if _is_sparse(updates.sample) else 0
-            if self._sparse_rounds >= MIN_COMPARED_ROUNDS:
-                warnings["sparse"] = SPARSE + host.validation_advice
-        new = {kind: text for kind, text in warnings.items() if text and kind not in self._has_warned}
-        self._has_warned.update(new)
-        self._frozen_rounds.update(frozen.keys())
-        due = {name: nodes for name, nodes in frozen.items() if self._frozen_rounds[name] == MIN_COMPARED_ROUNDS}
-        frozen_warnings = _describe_frozen(operator, f, due, aggregate, host) if due else ()
-        return [*new.values(), *frozen_warnings]
+        receiver: Receiver,
+        result: Aggregation,
+        senders: Sequence[Any],
+        exclusions: Mapping[Any, Exclusion] | None,
+        updates: Observation | None,
+    ) -> None:
+        """Update the evidence on a round's senders, after the receiver has stored the aggregator's state."""
+        doubt, warning = _find_loss_doubt(receiver)
+        if warning:
+            receiver.log.log_once(doubt, WARNING, warning)
+        self._step = receiver.round_index, _inspect_step(receiver, result, senders, updates)
+        self._senders = senders
+        if updates is not None and not receiver.is_outvoted:  # beside such a majority, the honest would stand out
+            _compare_updates(receiver, senders, exclusions, updates, doubt)
+            frozen = {name: [senders[row] for row in rows] for name, rows in result.frozen}
+            facts = receiver.operator, receiver.round_f, updates, frozen, result.value, receiver.host
+            for line in self._warnings.list_warnings(*facts):
+                receiver.log.write(WARNING, line)
+        if self._standings is not None:
+            self._standings.update(senders, exclusions or {}, receiver.evidence)
+            if exclusions is None:  # an app may have changed its aggregator
+                self._standings.excluded.clear()
+
+    def forget_standings(self) -> None:
+        self._standings = None
+
+    def judge_nodes(self, receiver: Receiver) -> Findings:
+        """Return the findings on all members, also on those that were not asked."""
+        operator = receiver.operator
+        evidence = receiver.evidence
+        standings = self._standings
+        if standings is None or not receiver.owns_state or may_change_in_absence(operator):
+            standings = self._standings = Standings()
+            standings.update(evidence, list_exclusions(operator, receiver.state) or {}, evidence)
+        doubt, warning = _find_loss_doubt(receiver)
+        excluded = _select_judged(receiver, standings.excluded)
+        accused = _select_judged(receiver, standings.suspects)
+        unusual = _select_judged(receiver, standings.unusual)
+        for node in list(accused):
+            if not is_credible(suspects.get_source(evidence[node]), bool(doubt)):
+                del accused[node]
+        basis = self._make_basis(receiver, doubt)
+        if named := [node for node in self._senders if node in accused or node in unusual]:
+            basis["sources"] = {str(node): suspects.get_source(evidence[node]) for node in named}
+        validation = warning if operator.needs_server_loss else None
+        return Findings(excluded, accused if standings.is_compared else None, unusual, validation, basis)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"senders": list(self._senders), "warnings": self._warnings.state_dict()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._senders = state["senders"]
+        self._warnings.load_state_dict(state["warnings"])
+
+    def _make_basis(self, receiver: Receiver, doubt: str) -> Basis:
+        operator = receiver.operator
+        index, step = self._step
+        basis = step.copy() if index == receiver.round_index else Basis()
+        if is_plain_mean(operator):
+            basis["f"] = 0
+        elif receiver.f or operator.made_for is not None:  # a rule such as the median needs no f
+            basis["f"] = int(receiver.round_f)
+        if receiver.raised_f:
+            basis["is_raised"] = True
+        if receiver.host.name and operator.parts[-1].declare_traits().raises_f:
+            basis["host"] = receiver.host.name
+        first, latest, *_ = report_server_loss(operator, receiver.state)
+        if first is not None and latest is not None and math.isfinite(first + latest):
+            basis["first_loss"] = float(first)
+            basis["loss"] = float(latest)
+            basis["is_loss_of_sites"] = False
+        if doubt:
+            basis["doubt"] = doubt
+        if "loss" not in basis and suspects.lacks_agreement(receiver.evidence):
+            basis["lacks_agreement"] = True
+        return basis
 
 
-def count_identical(sample: NDArray[Any]) -> int:
-    """Return how many updates are equal, if at least half are; else 0. Signs and constants can be equal by chance."""
-    ((data, count),) = Counter(row.tobytes() for row in sample).most_common(1)
-    if count < max(2, len(sample) / 2):
-        return 0
-    magnitudes = np.unique(np.abs(np.frombuffer(data, sample.dtype)))
-    return count if np.count_nonzero(magnitudes) > 1 else 0
+def _compare_updates(
+    receiver: Receiver,
+    senders: Sequence[Any],
+    exclusions: Mapping[Any, Exclusion] | None,
+    updates: Observation,
+    doubt: str,
+) -> None:
+    operator = receiver.operator
+    state = receiver.state
+    damped = list_damped(operator, state, senders)
+    level = receiver.host.exclusion_levels[0]
+    for node in damped:
+        receiver.log.log_once("damped", level, f"node {node} is unusual: {SENTENCES[Source.DRIFT]}", node)
+    # An aggregator with a history of ranks may exclude nobody, so the monitor judges the directions itself.
+    screened = None if declares_history(operator) else exclusions
+    validation = report_server_loss(operator, state)._replace(warning=doubt)
+    ratings = suspects.Ratings(receiver.round_f, damped, list_harmful(operator, state, senders))
+    checksums = [zlib.crc32(model.data) for model in updates.models]
+    claims = updates.sizes, updates.losses, screened, checksums, receiver.trusted, validation, ratings
+    judged = suspects.judge_updates(updates.sample, updates.senders, receiver.evidence, *claims, updates.models)
+    evidence = update_table(receiver.evidence, judged)
+    absent_senders.shorten_evidence(evidence, len(senders))
+    if evidence:
+        state[suspects.STATE_KEY] = evidence
 
 
-def _are_zero(updates: Observation) -> bool:
-    return not updates.sample.any() and not ArrayPasses(updates.view_rows()).norms.peaks.any()
+def _find_loss_doubt(receiver: Receiver) -> tuple[str, str]:
+    """Return why the validation loss accuses nobody, and a warning about it. Each may be ""."""
+    check = receiver.loss_check
+    if check.is_wrong:
+        return WRONG, check.warning
+    warning = report_server_loss(receiver.operator, receiver.state).warning
+    if warning:
+        return UNSUITABLE, warning
+    return "", check.warning or check.describe_rounding()
 
 
-def _is_sparse(sample: NDArray[Any]) -> bool:
-    is_changed = sample != 0
-    counts = np.count_nonzero(is_changed, axis=1)
-    usual_count = np.median(counts)
-    if sample.shape[1] < MIN_COORDINATES or usual_count >= MAX_DENSITY * sample.shape[1]:
-        return False
-    return bool(usual_count < MAX_SHARED_DENSITY * is_changed[counts <= usual_count].any(0).sum())
+def _select_judged(receiver: Receiver, reasons: dict[Any, str]) -> dict[Any, str]:
+    if receiver.members is None and not receiver.trusted:
+        return reasons.copy()
+    members = reasons if receiver.members is None else receiver.members
+    return {node: reason for node, reason in reasons.items() if node in members and node not in receiver.trusted}
 
 
-def _describe_frozen(
-    operator: Operator, f: int, frozen: Mapping[str, Collection[Hashable]], aggregate: Any, host: RoundHost
-) -> Iterator[str]:
-    """Yield a warning for the arrays that the other senders still change a little, and one for those that stay."""
-    passes = ArrayPasses(Rows.of([aggregate]))
-    moving = {name for name, peaks in zip(passes.names, passes.norms.peaks, strict=True) if peaks.any()}
-    place = host.place_of_own_layers
-
-    def list_senders(names: Iterable[str]) -> str:
-        return join_names(dict.fromkeys(f"node {node}" for name in names for node in frozen[name]), MAX_NAMES)
-
-    if slow := [name for name in frozen if name in moving]:
-        yield sanitize_line(
-            f"the updates of {list_senders(slow)} change {join_names(slow, MAX_NAMES)} far more than the others do, so "
-            "the clipping removes most of that change. Compare their learning rates for these arrays. If they are "
-            f"personal layers, keep them {place}"
-        )
-    if unlearned := [name for name in frozen if name not in moving]:
-        remedies = f'use "auto" with a lower f, or keep such personal layers {place}'
-        if "trusted" in operator.accepts and host.has_trusted_nodes:
-            remedies += ". Or check these clients, and add them to trusted_nodes"
-        yield sanitize_line(
-            f"the model does not learn {join_names(unlearned, MAX_NAMES)}: at most f={f} clients change each of these "
-            f"arrays ({list_senders(unlearned)}), so the clipping removes that change. If the arrays should be "
-            f"frozen, freeze them there too. Otherwise {remedies}"
-        )
+def _inspect_step(
+    receiver: Receiver, result: Aggregation, senders: Sequence[Any], updates: Observation | None
+) -> Basis:
+    basis = Basis()
+    if result.votes:
+        basis["updates"] = int(result.n)
+        basis["votes"] = int(result.votes)
+    if updates is not None and (identical := count_identical(updates.sample)):
+        basis["identical"] = identical
+    has_zero_updates = updates is not None and updates.sample.any() and not updates.sample.any(1).all()
+    if result.votes or has_zero_updates:  # only then is the aggregate worth reading
+        arrays = result.value.values() if isinstance(result.value, Mapping) else [result.value]
+        if not any(array.any() for array in arrays):
+            basis["is_zero"] = True
+    if dropped := {str(senders[row]): f"{stage} {FILTERED}" for stage, rows in result.dropped for row in rows}:
+        basis["dropped"] = dropped
+    result_loss = report_state(receiver.operator, receiver.state).result_loss
+    if result_loss is not None and math.isfinite(result_loss):
+        basis["next_loss"] = float(result_loss)
+    if receiver.is_outvoted:
+        basis["is_outvoted"] = True
+    return basis

@@ -1,4 +1,4 @@
-"""The updates of one round, as a host hands them to `run_round`."""
+"""The updates of one round, as a host hands them to its receiver."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, TypeVar
 
-from byzflow.aggregation.monitor import Observation
 from byzflow.aggregation.server_loss import Loss
+from byzflow.aggregation.update_warnings import Observation
 from byzflow.engine.result import Aggregation
 from byzflow.gram import Floats
 
@@ -22,18 +22,21 @@ class RoundUpdates(ABC):
 
     Attributes
     ----------
-    senders, missing : the sender of each row, and a peer's neighbours that have sent nothing.
+    senders, missing : the sender of each row, and those that were asked and have sent nothing.
+    rejected : the reason for each malformed update. The host begins it, and the receiver adds to it.
     models : the arrays that each sender has sent.
     start : the model that the senders received; empty if it is unknown.
     origin : the arrays of a sender that changes nothing; empty if those are zero.
     buffers : the arrays among which BatchNorm's statistics get a clipped mean; empty if they stay medians.
     buffer_f : the number of senders that must not decide a buffer.
     sizes : the positive weight of each sender; empty for equal weights.
+    has_sizes : whether the aggregator weights the updates by declared sizes.
     member_sizes : the sizes of the whole federation, if known. Sampling and dropouts must not make a site large.
     examples : the senders' self-reported numbers. Like their counters, they weight only validated statistics.
     """
 
     senders: Sequence[Any]
+    rejected: dict[Any, str]
     missing: Sequence[Any] = ()
     models: Sequence[Arrays] = ()
     start: Arrays = MappingProxyType({})
@@ -41,6 +44,7 @@ class RoundUpdates(ABC):
     buffers: Collection[Any] = ()
     buffer_f = 0
     sizes: Sequence[float] = ()
+    has_sizes = False
     member_sizes: Sequence[float] = ()
     examples: Sequence[float] = ()
 
@@ -48,13 +52,20 @@ class RoundUpdates(ABC):
     def aggregate(self, extras: dict[str, Any]) -> Aggregation:
         """Call the aggregator, for the whole model or for each of its parts."""
 
-    @abstractmethod
     def observe(self, rows: Sequence[int]) -> Observation | None:
         """Return these rows for the monitor, with the result of `sample_updates`; None if it cannot compare them."""
+        return None
 
-    @abstractmethod
     def describe_fault(self, row: int) -> str:
         """Return where an update has NaN or Inf, or "" if it is finite."""
+        return ""
+
+    def reject_row(self, row: int) -> None:
+        self.rejected[self.senders[row]] = self.describe_fault(row)
+
+    def explain_failure(self, problem: str) -> str:
+        """Return why the round has no result. `problem` is that of the aggregator."""
+        return problem
 
     def make_loss(self, server_loss: Loss, statistics: Changes) -> Loss:
         """Return the function from an update to the loss of the next model, whose statistics change like this."""

@@ -17,10 +17,9 @@ from torch import Tensor
 
 from byzflow.aggregation.common_numbers import restore_equal_arrays
 from byzflow.aggregation.model_arrays import find_counters, is_floating
-from byzflow.aggregation.monitor import Observation
 from byzflow.aggregation.monitor_sample import sample_updates
 from byzflow.aggregation.participation import NOTHING_USABLE, count_required_participants
-from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.receiver import Receiver
 from byzflow.aggregation.round_updates import Changes, RoundUpdates
 from byzflow.aggregation.server_loss import Loss
 from byzflow.aggregation.state_dicts import (
@@ -33,6 +32,7 @@ from byzflow.aggregation.state_dicts import (
     read_arrays,
     restore_containers,
 )
+from byzflow.aggregation.update_warnings import Observation
 from byzflow.common.array_groups import can_join, group_arrays, join_group, split_group
 from byzflow.common.flat_arrays import read_plain_rows
 from byzflow.common.numerics import is_finite
@@ -74,12 +74,14 @@ class SentUpdates(RoundUpdates):
         self,
         updates: Mapping[Any, Any],
         structure: str,
-        runner: RoundRunner,
+        receiver: Receiver,
         start: Any,
         sizes: Mapping[Any, float] | None,
     ) -> None:
-        self._runner = runner
+        self._receiver = receiver
         self._expected = list(updates)
+        self.missing = [node for node, update in updates.items() if update is None]
+        self.has_sizes = sizes is not None
         self._declared_sizes = sizes or {}
         self.start: Arrays = {}
         start_forms = None
@@ -95,7 +97,7 @@ class SentUpdates(RoundUpdates):
         structures = {node: _describe_structure(forms[node]) for node in readable}
         if not structure and structures:
             common, count = Counter(structures.values()).most_common(1)[0]
-            structure = common if count > runner.f else ""
+            structure = common if count > receiver.f else ""
         self.structure = structure
         self.accepted = {node: arrays for node, arrays in readable.items() if structures[node] == structure}
         for node in readable if structure else ():
@@ -109,7 +111,7 @@ class SentUpdates(RoundUpdates):
 
     def separate_buffers(self, buffer_names: Sequence[str | int] | None, clips_statistics: bool) -> None:
         """Fix the senders of the round, and take the medians of their buffers."""
-        operator = self._runner.operator
+        operator = self._receiver.operator
         if buffer_names is None and averages_statistics(operator):
             buffer_names = ()
         self._weight_names: list[Any] = []
@@ -123,7 +125,7 @@ class SentUpdates(RoundUpdates):
         self.models = list(self.accepted.values())
         if clips_statistics:
             self.buffers = self._buffers.keys()
-            self.buffer_f = self._runner.f
+            self.buffer_f = self._receiver.f
         self.sizes = self.list_sizes(self.senders)
         self.member_sizes = self.list_sizes({*self._expected, *self._declared_sizes})
 
@@ -135,11 +137,11 @@ class SentUpdates(RoundUpdates):
     def aggregate(self, extras: dict[str, Any]) -> Aggregation:
         if not self.has_rows:
             raise RowsError(NOTHING_USABLE)
-        runner = self._runner
+        receiver = self._receiver
         absent = [node for node in self._expected if node not in self.accepted]
-        absent += [""] * (count_required_participants(runner.operator, runner.f) - len(self._expected))
+        absent += [""] * (count_required_participants(receiver.operator, receiver.f) - len(self._expected))
         sizes = self.list_sizes([*self.senders, *absent]) or None
-        return runner.aggregate_rows(self._rows, len(absent), extras=extras, sizes=sizes)
+        return receiver.aggregate_rows(self._rows, len(absent), extras=extras, sizes=sizes)
 
     def make_loss(self, server_loss: Loss, statistics: Changes) -> Loss:
         return lambda weights: server_loss(self.restore(weights, statistics))
@@ -179,16 +181,18 @@ class SentUpdates(RoundUpdates):
             return _build_container(packed["kind"], arrays)
         return self.restore_form({name: _convert_array(arrays[name], model) for name, model in self.models[0].items()})
 
+    def reject_row(self, row: int) -> None:
+        self.reject(self.senders[row], self.describe_fault(row))
+
     def reject(self, node: Any, reason: str) -> None:
         self.accepted.pop(node, None)
         self.rejected[node] = sanitize_line(reason or "its numbers are too large", MAX_REASON_CHARS)
 
     def explain_failure(self, problem: str) -> str:
-        """Return why the round has no result. `problem` is that of the aggregator."""
         if self.accepted:
             return problem
         if not self.structure and not self.rejected:
-            senders = f"more than f={self._runner.f} senders"
+            senders = f"more than f={self._receiver.f} senders"
             return f"no update can be used: {senders} must send arrays of equal names and shapes"
         reasons = [f"; from {node}: {reason}" for node, reason in self.rejected.items()]
         return sanitize_line(f"no update can be used{reasons[0] if reasons else ''}")
@@ -237,8 +241,8 @@ class SentUpdates(RoundUpdates):
 
     def _make_rows(self, models: Sequence[Mapping[Any, Leaf]]) -> Rows:
         weights = list(map(self._select_weights, models))
-        operator = self._runner.operator
-        may_keep_views = operator.needs_server_loss or self._runner.server_loss is not None or operator.vector_names
+        operator = self._receiver.operator
+        may_keep_views = operator.needs_server_loss or self._receiver.server_loss is not None or operator.vector_names
         plain = None if may_keep_views or not weights else read_plain_rows(weights, borrow=True)
         return Rows.of(weights) if plain is None else Rows(*plain)
 
@@ -250,8 +254,8 @@ class SentUpdates(RoundUpdates):
 
         `original` has the arrays of which `start` has copies.
         """
-        loss = self._runner.server_loss
-        may_be_overwritten = loss is not None and self._runner.pool is None and not is_validation_loss(loss)
+        loss = self._receiver.server_loss
+        may_be_overwritten = loss is not None and self._receiver.pool is None and not is_validation_loss(loss)
         addresses = set(_list_addresses(original))
         for arrays in self.accepted.values():
             shared = set()
@@ -289,8 +293,8 @@ class SentUpdates(RoundUpdates):
                 rows.append(changes)
         if not names or not rows:
             return {}
-        operator = self._runner.operator
-        rows += [make_zero_update(rows[0])] * (count_required_participants(operator, self._runner.f) - len(rows))
+        operator = self._receiver.operator
+        rows += [make_zero_update(rows[0])] * (count_required_participants(operator, self._receiver.f) - len(rows))
         median = make_buffer_median(operator, len(rows))
         records = Records(rows, [glob.escape(str(key)) for key in groups])
         medians = records.restore({}, lambda statistics: dict(median(statistics)) if statistics[0] else {})

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from inspect import signature, unwrap
 from numbers import Integral
-from types import MappingProxyType
 from typing import Any
 
 import numpy as np
@@ -116,11 +115,31 @@ class LossCheck:
     _reversal = 1  # in steps
     _first_peak = 0.0  # of a step
     _jitter_warning = ""
-    _short_losses: Mapping[float, int] | None = MappingProxyType({})  # their bits; None after a longer one
+    _short_losses: Mapping[float, int] | None = {}  # their bits; None after a longer one
 
     def __init__(self, option: str = SERVER_LOSS) -> None:
         self.warning = ""
         self._option = option
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "is wrong": self.is_wrong,
+            "warning": self.warning,
+            "jitter warning": self._jitter_warning,
+            "balance": self._balance,
+            "reversal": self._reversal,
+            "first peak": self._first_peak,
+            "short losses": self._short_losses,
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.is_wrong = state["is wrong"]
+        self.warning = state["warning"]
+        self._jitter_warning = state["jitter warning"]
+        self._balance = state["balance"]
+        self._reversal = state["reversal"]
+        self._first_peak = state["first peak"]
+        self._short_losses = state["short losses"]
 
     def record_digits(self, result: Any) -> None:
         """Note a result of the user's function, unless an earlier one had more digits than half precision."""

@@ -60,6 +60,17 @@ def copy_tables(state: State) -> dict[str, Any]:
     return {name: ByNode(value) if isinstance(value, ByNode) else value for name, value in state.items()}
 
 
+def pack_tables(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a record whose tables by node are dicts, so that a pickle names no private class."""
+    by_node = {name: dict(value) for name, value in record.items() if isinstance(value, ByNode)}
+    return {"values": {**record, **by_node}, "by node": list(by_node)}
+
+
+def unpack_tables(packed: Mapping[str, Any]) -> dict[str, Any]:
+    record: dict[str, Any] = packed["values"]
+    return record | {name: ByNode(record[name]) for name in packed["by node"]}
+
+
 def update_state(state: State, nodes: Sequence[Hashable], before: State) -> dict[str, Any]:
     """Return the same as `index_state_by_node`, but change the tables of `before` in place."""
     after = dict(state)

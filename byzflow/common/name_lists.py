@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from typing import Any
 
 NODE_IN_TEXT = re.compile(r"\bnode[ -]([0-9]+)\b")
 
@@ -24,3 +25,8 @@ def insert_names(text: str, names: Mapping[int, str]) -> str:
     if not names:
         return text
     return NODE_IN_TEXT.sub(lambda match: names.get(int(match[1][:30]), match[0]), text)
+
+
+def node_sort_key(node: Any) -> tuple[bool, Any]:
+    """Return the key that sorts nodes: numbers first, then names."""
+    return isinstance(node, str), node

@@ -36,9 +36,9 @@ def make_aggregator(operator: Operator, run: Run) -> NodeAggregator:
     aggregator = NodeAggregator(operator, run.f, "own" if run.centre is None else "zero")
     aggregator.sample_weights = run.rounds.weights
     aggregator.sizes = run.rounds.sizes
-    aggregator._examples = run.rounds._examples
-    aggregator.server_loss = run.server_loss
-    aggregator.trusted = run.trusted
+    aggregator.examples = run.rounds._examples
+    aggregator.receiver.server_loss = run.server_loss
+    aggregator.receiver.trusted = run.trusted
     aggregator.solver = run.solver
     aggregator.description = run.description
     return aggregator

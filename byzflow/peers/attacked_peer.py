@@ -26,9 +26,10 @@ from byzflow.learning.job_attack import (
 from byzflow.operators import Attack, Operator
 from byzflow.peers.gossip_peer import GossipPeer
 from byzflow.peers.loop_peer import LoopPeer
-from byzflow.peers.mixer import Received, Report, ServerMixer, make_mixer
+from byzflow.peers.mixer import Received, ServerMixer, make_mixer
 from byzflow.peers.module_state import State, split_vector
 from byzflow.peers.network.messages import NodeId
+from byzflow.records.record import RoundRecord
 
 log = getLogger("byzflow")
 ONLY_ATTACKER = ". This peer waits for all others: if they run the same program, pass attackers=[...] at all of them"
@@ -115,12 +116,12 @@ class AttackedPeer(GossipPeer):
         if self._last_start is not None:
             inputs = replace(inputs, center=self._split_parameters(start - self._last_start))
         if isinstance(self._mixer, ServerMixer):
-            runner = self._mixer._runner
-            state = runner.collect_extras([*honest, *self._attackers])
-            inputs = replace(inputs, against=runner.operator, against_state=state)
+            receiver = self._mixer.receiver
+            state = receiver.collect_extras([*honest, *self._attackers])
+            inputs = replace(inputs, against=receiver.operator, against_state=state)
         return add_local_inputs(self._attack, inputs, self._split_parameters(start), None, gradients=False)
 
-    def _mix_models(self, received: Received) -> tuple[State, Report]:
+    def _mix_models(self, received: Received) -> tuple[State, RoundRecord]:
         """An attacker that started from its own attack would lose the honest peers, and could not see their updates."""
         if not self._has_warned_of_nan and self._mixer.operator.name == "mean":
             self._has_warned_of_nan = not all(is_finite(state.parameters) for state in received.trained.values())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from byzflow.upgrade import audits, objects
+from byzflow.upgrade import audits, objects, receivers
 from byzflow.upgrade.states import REMOVED, Converter, make_converter
 
 MODULES = {
@@ -51,6 +51,9 @@ CLASSES = {
     "byzflow.aggregation.clipping_warnings.ClippingWarnings": REMOVED,
     "byzflow.aggregation.concentration.ConcentrationMonitor": REMOVED,
     "byzflow.aggregation.participation.DisagreementMonitor": REMOVED,
+    "byzflow.aggregation.round_runner.Findings": "byzflow.aggregation.monitor.Findings",
+    "byzflow.aggregation.round_runner.RoundRunner": REMOVED,
+    "byzflow.aggregation.session.ServerSession": REMOVED,
     "byzflow.common.old_pickles.RemovedPart": REMOVED,
     "byzflow.engine.report.Aggregation": "byzflow.engine.result.Aggregation",
     "byzflow.engine.screening.Decision": REMOVED,
@@ -100,7 +103,7 @@ CLASSES = {
     "byzflow.memory.ByNode": "byzflow.aggregation.state.ByNode",
     "byzflow.participation.Disagreement": REMOVED,
     "byzflow.participation.Repeats": REMOVED,
-    "byzflow.peers.mixer._PeerRunner": "byzflow.aggregation.round_runner.RoundRunner",
+    "byzflow.peers.mixer._PeerRunner": REMOVED,
     "byzflow.robustness.Bounds": "byzflow.bounds.Bounds",
     "byzflow.robustness.Theory": "byzflow.aggregation.theory.Theory",
     "byzflow.verdicts.rounds.RoundLog": "byzflow.verdicts.round_log.RoundLog",
@@ -124,7 +127,7 @@ CONVERTERS: dict[str, Converter] = {
     "byzflow.learning.learner.Learner": objects.convert_learner,
     "byzflow.learning.model_vector.ModelVector": objects.convert_model_vector,
     "byzflow.peers.gossip_peer.GossipPeer": objects.convert_peer,
-    "byzflow.server.RobustServer": objects.convert_server,
+    "byzflow.server.RobustServer": receivers.convert_server,
     "byzflow.topology.varying.Varying": make_converter({"_drawn": "_cache"}),
     "byzflow_compat.byzpy.applications.OperatorExecutor": make_converter(node_name="result"),
 }

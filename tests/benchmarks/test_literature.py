@@ -69,7 +69,7 @@ def test_rare_positives_are_scored_by_the_auc_and_validated_by_the_unweighted_lo
     )
     x, y = clients.data.validation
     assert y.float().mean() < 0.1
-    loss = receiver.aggregator.server_loss(receiver.vectors[0])
+    loss = receiver.aggregator.receiver.server_loss(receiver.vectors[0])
     assert loss == pytest.approx(cross_entropy(compute_logits(x), y).item(), rel=1e-4)
 
 
@@ -103,7 +103,7 @@ def test_no_two_clients_send_the_same_update(case):
 
 def test_one_client_too_many_keeps_f_and_a_minority():
     receiver, _ = run_and_collect_observations(SCANNER_TASK, "dnc", ONE_TOO_MANY)[0]
-    assert (receiver.aggregator.f, len(receiver.clients.faulty)) == (2, 3)
+    assert (receiver.aggregator.receiver.f, len(receiver.clients.faulty)) == (2, 3)
     assert len(run_and_collect_observations(SCANNER_TASK, "mean", get_oracle_case(ONE_TOO_MANY))[0][0].vectors) == 7
     assert [ONE_TOO_MANY in list_cases(task) for task in (SCANNER_TASK, SAMPLING_TASK, RARE_POSITIVES_TASK)] == [
         True,
@@ -117,7 +117,7 @@ def test_without_f_the_asked_clients_set_it_and_dropouts_do_not():
         replace(SCANNER_TASK, join_round=1, dropout=0.9), "auto", NO_ATTACK, WITHOUT_F
     )
     for (receiver, outcome), f in zip(rounds, (3, 4), strict=True):
-        assert f"f={f}" in outcome.aggregator
+        assert f"f={f}" in outcome.operator
         assert outcome.votes == 2 * f + 1 - len(receiver.vectors) > 0
 
 

@@ -22,6 +22,8 @@ LAYER_ORDERS = {
     "byzflow_lightning": "internals reducer packages batches",
 }
 CORE_FRAMEWORKS = {"flwr", "lightning", "pytorch_lightning"}
+HOLDERS = {"Receiver", "ArrayAggregator", "NodeAggregator", "RoundAggregator", "RobustServer"}
+"""The receiver, and the hosts that decode updates for it. They are held, so that a change reaches all entry points."""
 MAX_STATEMENTS = 430
 
 
@@ -113,6 +115,18 @@ def test_an_upward_import_is_found(module, code):
     assert set(find_layer_violations(sources | {module: f"{sources[module]}\n{code}\n"})) > set(
         find_layer_violations(sources)
     )
+
+
+def list_subclasses(sources, names):
+    classes = (node for code in sources.values() for node in list_ast_nodes(code) if isinstance(node, ast.ClassDef))
+    return {node.name for node in classes for base in node.bases if ast.unparse(base).rpartition(".")[2] in names}
+
+
+def test_no_class_subclasses_the_receiver_or_a_host():
+    sources = read_sources()
+    assert all(any(f"\nclass {name}:" in code for code in sources.values()) for name in HOLDERS)
+    assert list_subclasses(sources, HOLDERS) == set()
+    assert list_subclasses({"mixer": "class Mixer(Base, byzflow.RobustServer): ..."}, HOLDERS) == {"Mixer"}
 
 
 def test_each_part_of_the_core_has_a_layer():

@@ -7,13 +7,14 @@ import numpy as np
 import pytest
 import torch
 
-from byzflow.aggregation import absent_senders, changes, monitor, opposition, suspects
+from byzflow.aggregation import absent_senders, changes, opposition, suspects, update_warnings
 from byzflow.aggregation.comparison import compare_updates
 from byzflow.aggregation.concentration import describe_concentration
 from byzflow.aggregation.exclusion import list_damped, list_exclusions, list_harmful, may_change_in_absence
-from byzflow.aggregation.monitor import Monitor, Observation, Standings
+from byzflow.aggregation.monitor import Standings
 from byzflow.aggregation.monitor_sample import sample_updates
 from byzflow.aggregation.state import ByNode
+from byzflow.aggregation.update_warnings import Observation, UpdateWarnings
 from byzflow.registry.spec import parse
 from byzflow.rows import Rows
 from byzflow.verdicts.evidence import STRONG, WEAK, Evidence, Source
@@ -23,15 +24,15 @@ HOST = SimpleNamespace(validation_advice="")
 
 def list_warnings(sample, rounds, f=2, spec="screened_mean", monitor=None):
     updates = Observation(range(len(sample)), sample, lambda: Rows.of(sample))
-    monitor = monitor or Monitor()
+    monitor = monitor or UpdateWarnings()
     return [monitor.list_warnings(parse(spec, f=f), f, updates, {}, None, HOST) for _ in range(rounds)]
 
 
 @pytest.mark.parametrize(("senders", "earlier_rounds", "is_warned"), [(4, 0, False), (5, 2, True), (5, 3, False)])
 def test_zero_updates_of_more_than_2f_senders_are_warned_of_in_the_first_rounds(senders, earlier_rounds, is_warned):
-    watcher = Monitor()
+    watcher = UpdateWarnings()
     list_warnings(np.ones((5, 2)), earlier_rounds, monitor=watcher)
-    assert list_warnings(np.zeros((senders, 2)), 1, monitor=watcher) == [[monitor.UNCHANGED] * is_warned]
+    assert list_warnings(np.zeros((senders, 2)), 1, monitor=watcher) == [[update_warnings.UNCHANGED] * is_warned]
 
 
 @pytest.mark.parametrize(
@@ -46,7 +47,7 @@ def test_zero_updates_of_more_than_2f_senders_are_warned_of_in_the_first_rounds(
 )
 def test_updates_are_sparse_if_they_change_under_a_quarter_and_differ_in_where(size, changed, offset, is_sparse):
     sample = np.array([np.roll(np.arange(size) < changed, row * offset) for row in range(5)], float)
-    assert list_warnings(sample, 4) == [[], [], [monitor.SPARSE] * is_sparse, []]
+    assert list_warnings(sample, 4) == [[], [], [update_warnings.SPARSE] * is_sparse, []]
 
 
 @pytest.mark.parametrize(("rounds", "is_compared"), [(2, False), (3, True)])
@@ -60,7 +61,7 @@ def test_senders_count_as_compared_after_three_rounds(rounds, is_compared):
 @pytest.mark.parametrize(("copies", "senders", "count"), [(2, 4, 2), (2, 5, 0), (1, 2, 0)])
 def test_half_of_the_updates_count_as_identical(copies, senders, count):
     sample = np.array([[1.0, 2 + max(row - copies + 1, 0)] for row in range(senders)])
-    assert monitor.count_identical(sample) == count
+    assert update_warnings.count_identical(sample) == count
 
 
 @pytest.mark.parametrize(("copies", "senders", "are_copies"), [(2, 5, True), (2, 4, False), (1, 5, False)])

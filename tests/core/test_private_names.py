@@ -36,11 +36,9 @@ OWN_PRIVATE_NAMES = {
     "byzflow.actors.conformance": {"_inside"},  # a method of its own test object
     "byzflow.actors.waiting": {"_default_executor", "_max_workers"},  # of asyncio; without them, no step passes
     "byzflow.aggregation.exclusion": {"_report_server_loss"},  # of Operator; the manual documents it
-    "byzflow.aggregation.pickles": {"_loss_check", "_monitor", "_own_state", "_standings"},  # parts that it packs
     "byzflow_flower.robust.pickles": {
         "_changes", "_kept_reports", "_model", "_noise", "_participants", "_repeats", "_strategy",
     },
-    "byzflow.aggregation.loss_calls": {"_loss_check"},  # of RoundRunner
     "byzflow.engine.kernels": {"_kernels_"},
     "byzflow.peers.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink
     "byzflow.peers.network.tcp": {"_close_after_delivery"},
@@ -51,7 +49,6 @@ OWN_PRIVATE_NAMES = {
     "byzflow_flower.robust.step": {"_buffer_rule"},  # of Robust
     "byzflow_flower.robust.stragglers": {"_deliver_to_workers", "_get_attack_state"},  # of LocalGrid and AttackedGrid
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
-    "byzflow.benchmark.drawn.receivers": {"_examples"},
     "byzflow.config.build": {"_examples"},
     "byzflow.federation.processes.process_roles": {"_examples"},
     "byzflow.federation.setup": {"_examples"},
@@ -76,11 +73,8 @@ OWN_PRIVATE_NAMES = {
     "byzflow_lightning.ddp.metrics": {"_epoch_end"},  # the end of the names of hooks
     "byzflow_lightning.watch.rank_watch": {"_parameters"},  # its own, which a copy leaves out
     "byzflow_lightning.reducer.robust_reducer": {"_aggregate_in"},  # a key of its pickles
-    "byzflow.peers.attacked_peer": {"_runner"},  # of its ServerMixer
     "byzflow_lightning.attacks.buckets": {"_wrap_reduction"},  # of RobustReducer
     "byzflow_lightning.attacks.ddp": {"_failures", "_trigger_state"},  # of the robust strategy, and of its pickles
-    "byzflow.peers.mixer": {"_describe_operator", "_runner", "_buffer_names"},  # of its base class
-    "byzflow.federation.rounds.aggregation": {"_loss_check"},  # of its own copy
     # Of byzflow's RobustReducer, and of its audit
     "byzflow_lightning.ddp.fetching": {"_rule"},
     "byzflow_lightning.ddp.strategy": {"_rule", "_step_ending", "_wrap_reduction"},

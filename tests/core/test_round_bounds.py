@@ -10,12 +10,13 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.aggregation import kappa_search, loss_calls, participation, server_round
+from byzflow.aggregation import kappa_search, loss_calls, participation
 from byzflow.aggregation.declared_sizes import assess_protection, check_sizes
 from byzflow.aggregation.model_arrays import find_counters, find_unnamed_statistics
 from byzflow.aggregation.participation import aggregate_round, compute_sample_f, resolve_aggregator
 from byzflow.aggregation.rank_checks import check_fsdp_aggregator
-from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.receiver import Receiver
+from byzflow.aggregation.receiver_log import ReceiverLog
 from byzflow.aggregation.running_statistics import RunningStatistics
 from byzflow.aggregation.sender_history import COLUMNS, SenderHistory
 from byzflow.aggregation.server_loss import LossCheck
@@ -23,6 +24,7 @@ from byzflow.aggregation.state_dicts import Records, make_buffer_median
 from byzflow.aggregation.tolerance import Tolerance
 from byzflow.errors import ArgumentError, ExtraError, NonFiniteRows, NotEnoughSenders, RowsError, SpecError
 from byzflow.operators import Exclusion
+from byzflow.verdicts.hosts import RoundHost
 
 UPDATE = {"weight": torch.ones(2), "running_var": torch.ones(1)}
 
@@ -232,15 +234,15 @@ def test_the_search_for_kappa_refuses_too_few_rows_and_too_many_sets(monkeypatch
 
 
 def test_senders_cannot_fill_the_log(caplog):
-    runner = RoundRunner(byzflow.parse("mean"))
+    receiver = Receiver(byzflow.parse("mean"))
     for node in [0, *range(12)]:
-        runner.log_once("kind", WARNING, "line", node)
+        receiver.log.log_once("kind", WARNING, "line", node)
     assert len(caplog.records) == 10
     caplog.clear()
-    runner.host = SimpleNamespace(exclusion_levels=(WARNING, 0), logger="byzflow")
+    log = ReceiverLog(RoundHost(exclusion_levels=(WARNING, 0)))
     for node in range(3):
-        runner._log_changes({}, {node: Exclusion("reason")}, 0)
-        runner._log_changes({node: Exclusion("reason")}, {}, 0)
+        log.log_exclusions({}, {node: Exclusion("reason")})
+        log.log_exclusions({node: Exclusion("reason")}, {})
     assert caplog.text.count("is excluded") == 2
 
 
@@ -259,13 +261,13 @@ def test_unnamed_statistics_need_a_majority_of_positive_variances(variances, is_
 
 def make_statistics(changes, f=1, name="running_mean", sizes=(), may_be_outvoted=False):
     """Return the statistics of a round in which the senders change one number, which was 1."""
-    runner = SimpleNamespace(raised_f=0, trusted=(), list_exclusions=lambda senders: {}, tolerates_minority=True)
-    runner.may_be_outvoted = may_be_outvoted
+    receiver = SimpleNamespace(raised_f=0, trusted=(), list_exclusions=lambda senders: {}, tolerates_minority=True)
+    receiver.may_be_outvoted = may_be_outvoted
     start = {name: np.ones(1)}
     updates = SimpleNamespace(start=start, origin=start, buffers=start, buffer_f=f, senders=range(len(changes)))
     updates.models = [{name: np.array([1.0 + change])} for change in changes]
     updates.sizes = updates.member_sizes = updates.examples = sizes
-    return RunningStatistics(runner, updates)
+    return RunningStatistics(receiver, updates)
 
 
 @pytest.mark.parametrize(
@@ -331,8 +333,8 @@ def test_a_slow_validation_is_reported_after_each_ten_seconds(spec, can_limit, m
     caplog.set_level(INFO, "byzflow")
     clock = iter([100, 110, 111, 121, 122])
     monkeypatch.setattr(loss_calls, "time", SimpleNamespace(perf_counter=clock.__next__))
-    runner = byzflow.RobustServer(spec, 1, server_loss=float)._runner
-    loss_calls.LossCalls(runner).compute_losses(range(4))
+    receiver = byzflow.RobustServer(spec, 1, server_loss=float)._receiver
+    loss_calls.LossCalls(receiver).compute_losses(range(4))
     assert re.findall(r"after (\d) calls of server_loss and (\d+)", caplog.text) == [("2", "11"), ("4", "22")]
     assert (caplog.text.count("To shorten it"), caplog.text.count("max_validated")) == (1, can_limit)
 
@@ -365,9 +367,7 @@ def test_the_norm_limit_of_ranks_is_three_times_the_smaller_of_two_peaks():
 )
 def test_a_stretch_that_alone_makes_a_nonnegative_array_negative_is_undone(start, change, expected):
     step = SimpleNamespace(state={"latest_stretch": 2}, value={"a": np.array(change, float)})
-    server_round._keep_arrays_nonnegative(
-        RoundRunner(byzflow.parse("adaptive_mean", f=1)), step, {"a": np.array(start)}
-    )
+    Receiver(byzflow.parse("adaptive_mean", f=1))._undo_overshoot(step, {"a": np.array(start)})
     assert step.value["a"].tolist() == expected
 
 

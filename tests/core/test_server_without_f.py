@@ -112,7 +112,7 @@ def test_a_round_with_at_most_f_replies_changes_neither_model_nor_evidence():
     outcome = training.server.aggregate(dict.fromkeys(range(10)) | dict.fromkeys(range(4), start + 1), start=start)
     assert torch.equal(outcome.value, start)
     assert outcome.excluded == before.excluded != {}
-    assert training.server._runner.state["harm_score"][3] < 0
+    assert training.server._receiver.state["harm_score"][3] < 0
 
 
 def test_f_follows_the_asked_senders_and_the_log_says_so(caplog):

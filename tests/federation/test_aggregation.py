@@ -34,7 +34,7 @@ def test_invalid_vectors_are_rejected_with_their_sender() -> None:
         5: "NaN or Inf",
         6: "no vector of floating numbers",
     }
-    assert outcome.aggregator == "trimmed_mean(f=1)"
+    assert outcome.operator == "trimmed_mean(f=1)"
     assert outcome.weights[5] == 0
 
 
@@ -49,9 +49,9 @@ def test_the_own_row_comes_first_and_sets_the_length() -> None:
 def test_missing_nodes_vote_for_no_change_and_f_stays() -> None:
     rows = make_received_vectors([1.0], [2.0], [3.0], missing=(3, 4))
     outcome = make_node_aggregator("krum", 1).aggregate(rows)
-    assert (outcome.aggregator, outcome.votes, outcome.missing) == ("krum(f=1)", 2, (3, 4))
+    assert (outcome.operator, outcome.votes, outcome.missing) == ("krum(f=1)", 2, (3, 4))
     outcome = make_node_aggregator("trimmed_mean", 1).aggregate(rows)
-    assert (outcome.aggregator, outcome.votes, outcome.value.item()) == ("trimmed_mean(f=1)", 0, 2.0)
+    assert (outcome.operator, outcome.votes, outcome.value.item()) == ("trimmed_mean(f=1)", 0, 2.0)
 
 
 def test_too_few_rows_are_no_step_and_no_error() -> None:
@@ -113,7 +113,7 @@ def test_f_stays_when_the_own_row_replaces_silent_nodes() -> None:
         for spec in ("trimmed_mean", "median", "nnm | trimmed_mean", "geometric_median", "monna"):
             outcome = make_node_aggregator(spec, 2, own=True).aggregate(Heard(arrived | attackers, late), own_row)
             assert outcome.value.item() < 3, spec
-            assert "f=1" not in outcome.aggregator
+            assert "f=1" not in outcome.operator
             assert outcome.missing == late
     enough = make_node_aggregator("trimmed_mean", 1, own=True).aggregate(
         Heard({1: torch.tensor([2.0]), 2: torch.tensor([4.0])}, (3,)), own_row
@@ -172,7 +172,7 @@ def test_a_memory_forgets_nodes_that_left_long_ago() -> None:
     aggregator = make_node_aggregator("momentum | mean")
     for round in range(50):
         nodes = range(10 * round, 10 * round + 10)
-        aggregator.members = nodes
+        aggregator.receiver.members = nodes
         aggregator.aggregate(Heard({node: torch.ones(3) for node in nodes}))
     momenta, evidence = (value for value in aggregator.state.values() if isinstance(value, ByNode))
     assert evidence.keys() >= {*momenta, ALL_SENDERS}

@@ -169,7 +169,7 @@ def test_a_state_of_a_median_without_f_loads():
 
 def test_a_stored_server_that_named_no_aggregator_continues_with_auto():
     earlier = byzflow.RobustServer("arc | caf", f=1)
-    vars(earlier._runner.rule)["aggregator"] = None
+    earlier._session.arguments["aggregator"] = None
     resumed = byzflow.RobustServer(None, f=1)
     resumed.load_state_dict(earlier.state_dict())
     for server in resumed, pickle.loads(pickle.dumps(earlier)):

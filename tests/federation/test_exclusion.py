@@ -5,7 +5,7 @@ import torch
 
 import byzflow
 from byzflow import Federation, LearnerNode
-from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.receiver import Receiver
 from byzflow.federation import Checkpoint, Reports, Rounds
 from byzflow.ledger import check
 from byzflow.passes import PerRow
@@ -98,7 +98,7 @@ def test_two_clusters_with_different_data_stay_linked(lockstep):
 
 
 def test_a_peer_forgets_the_oldest_neighbours():
-    runner = RoundRunner(byzflow.parse("screened_gossip", f=1))
+    receiver = Receiver(byzflow.parse("screened_gossip", f=1))
     entries = PerRow(torch.zeros(6) if node % 2 else None for node in range(5000))
-    runner.store_state({"sender_evidence": entries}, range(5000))
-    assert list(runner.state["sender_evidence"]) == list(range(3001, 5000, 2))
+    receiver.store_state({"sender_evidence": entries}, range(5000))
+    assert list(receiver.state["sender_evidence"]) == list(range(3001, 5000, 2))

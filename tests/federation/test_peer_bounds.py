@@ -10,10 +10,12 @@ import torch
 from torch import nn
 
 from byzflow.actors.mailbox import Message
-from byzflow.aggregation import common_numbers
+from byzflow.aggregation import common_numbers, neighbour_monitor
+from byzflow.aggregation.neighbour_monitor import LAGS
 from byzflow.errors import FederationError, QuorumLost
+from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.operators import Exclusion
-from byzflow.peers import loop_peer, vector_aggregator
+from byzflow.peers import loop_peer
 from byzflow.peers.absences import Absences
 from byzflow.peers.catch_up import compute_median_buffer, compute_median_model, find_run_progress
 from byzflow.peers.compressing_peer import CompressingPeer
@@ -28,7 +30,6 @@ from byzflow.peers.network.protocol import Contract
 from byzflow.peers.network.tcp import _Connection
 from byzflow.peers.notices import Notice, Notices
 from byzflow.peers.peer_log import PeerLog
-from byzflow.peers.vector_aggregator import LAGS, VectorAggregator
 from byzflow.records.record import RoundRecord
 from byzflow.registry.spec import parse
 from tests.virtual_time import run_in_virtual_time
@@ -307,7 +308,7 @@ def test_other_models_that_keep_getting_a_tenth_of_the_weight_are_reported_once(
 @pytest.mark.parametrize(("lengths", "rejected"), [([2, 2, 3], [0, 1, 2]), ([2, 2, 2, 3], [3])])
 def test_without_a_model_the_length_of_a_vector_needs_more_than_f_senders(lengths, rejected):
     heard = Heard(dict(enumerate(map(torch.ones, lengths))), missing=(8, 9))
-    assert list(VectorAggregator(parse("median", f=2), 2).aggregate(heard).rejected) == rejected
+    assert list(NodeAggregator(parse("median", f=2), 2).aggregate(heard).rejected) == rejected
 
 
 @pytest.mark.parametrize(("senders", "seconds"), [(0, 1.5 * TIMEOUT_S), (1, 0.5 * TIMEOUT_S), (2, 0)])
@@ -364,10 +365,10 @@ def test_a_compressing_peer_sends_its_whole_model_only_to_one_that_lacks_it(has_
 @pytest.mark.parametrize(("distance", "rounds", "standing"), [(6, 3, "lags"), (6.1, 3, "suspect"), (6.1, 2, "unusual")])
 def test_a_neighbour_is_suspect_after_three_exclusions_beyond_three_own_steps(distance, rounds, standing, monkeypatch):
     exclusions = {1: Exclusion("reason", is_strong=True, agreement=-1.0)}
-    monkeypatch.setattr(vector_aggregator, "list_exclusions", lambda *arguments: exclusions)
-    aggregator = VectorAggregator(parse("screened_mean", f=1), 1, "own")
-    aggregator.list_exclusions = lambda nodes: {node: exclusions[node] for node in nodes}
-    aggregator.state[vector_aggregator.EXCLUDED_ROUNDS] = {1: rounds}
+    monkeypatch.setattr(neighbour_monitor, "list_exclusions", lambda *arguments: exclusions)
+    aggregator = NodeAggregator(parse("screened_mean", f=1), 1, "own")
+    aggregator.receiver.list_exclusions = lambda nodes: {node: exclusions[node] for node in nodes}
+    aggregator.state[neighbour_monitor.EXCLUDED_ROUNDS] = {1: rounds}
     aggregator.measure_lag({1: torch.tensor([float(distance)])}, torch.tensor([2.0]), torch.zeros(1))
-    findings = aggregator.judge_nodes([1])
+    findings = aggregator.receiver.judge_nodes([1])
     assert (1 in findings.suspects, findings.unusual.get(1) == LAGS) == (standing == "suspect", standing == "lags")

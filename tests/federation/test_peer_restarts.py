@@ -118,7 +118,7 @@ def test_a_synchronous_peer_keeps_its_exclusions_when_it_jumps(tmp_path: Path) -
             await paced.kill_peer(3)
             await run_rounds(4)
             await paced.start_peers([3], resume=True, waits_for_step=False)
-            assert [*paced.peers[3]._aggregator.list_exclusions(range(5))] == [4]
+            assert [*paced.peers[3]._aggregator.receiver.list_exclusions(range(5))] == [4]
             paced.stop_pacing()
             await wait_until(lambda: len(paced.peers[3].history) > 9)
             for report in paced.peers[3].history[8:10]:

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 import byzflow
 from byzflow.aggregation.concentration import describe_concentration
-from byzflow.aggregation.monitor import ROUNDS_BETWEEN_CHECKS
+from byzflow.aggregation.update_warnings import ROUNDS_BETWEEN_CHECKS
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.peers.network.messages import Heard
 from byzflow.rows import Rows

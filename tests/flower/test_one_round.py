@@ -23,6 +23,7 @@ from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.parameters import faults
 from byzflow.peers.network.messages import Heard
 from byzflow.records import tables
+from byzflow.records.record import RoundRecord
 from byzflow.testing import check_operator
 from byzflow.verdicts.files import RunFile
 from byzflow_flower import LocalGrid, Robust
@@ -71,13 +72,14 @@ class PythonHost:
 
     def run_round(self, model, replies):
         outcome = self.server.aggregate(replies, start=model)
-        findings = outcome.excluded, outcome.suspects, self.server._last_report["unusual"], set(outcome.rejected)
+        unusual = self.server._receiver.judge_nodes().unusual
+        findings = outcome.excluded, outcome.suspects, unusual, set(outcome.rejected)
         return outcome.value, outcome.weights, findings
 
 
 class FederationHost:
     def __init__(self, aggregator="auto", loss=None, f=0):
-        policy = byzflow.RobustServer(aggregator, f, server_loss=loss)._runner.operator
+        policy = byzflow.RobustServer(aggregator, f, server_loss=loss)._receiver.operator
         self.server = NodeAggregator(resolve_aggregator(policy, f), f)
         self.loss = loss
 
@@ -92,10 +94,10 @@ class FederationHost:
             return {name: part.numpy() for name, part in zip(model, parts, strict=True)}
 
         self.server.layers = {name: array.shape for name, array in model.items()}
-        self.server.server_loss = self.loss and (lambda step: self.loss(add_step(step)))
+        self.server.receiver.server_loss = self.loss and (lambda step: self.loss(add_step(step)))
         updates = {node: flatten(reply) - flatten(model) for node, reply in replies.items() if reply is not None}
         outcome = self.server.aggregate(Heard(updates, tuple(replies.keys() - updates.keys())))
-        self.server.round_index += 1
+        self.server.receiver.round_index += 1
         weights = {node: weight for node, weight in outcome.weights.items() if node not in outcome.rejected}
         findings = outcome.excluded, outcome.suspects or {}, outcome.unusual, set(outcome.rejected)
         return model if outcome.value is None else add_step(outcome.value), weights, findings
@@ -349,13 +351,13 @@ TABLES = st.dictionaries(st.integers(0, 120).map(str), st.sampled_from(["far", "
 @settings(derandomize=True, max_examples=25, deadline=None)
 @given(st.lists(st.tuples(TABLES, TABLES), max_size=6))
 def test_any_tables_survive_shortening_and_sharing(rounds):
-    before, restored, shared = {}, {}, {}
+    before, restored, shared = {}, {}, None
     for suspects, unusual in rounds:
         lasting = {str(node): "far" for node in range(200, 260)}
         line = {"suspects": suspects | lasting} | ({"unusual": unusual} if unusual else {})
         restored = tables.restore_line(restored, json.loads(json.dumps(tables.shorten_line(before, line, ["0"]))))
-        shared = line | tables.share_tables(shared, line)
+        shared = tables.share_tables(shared, RoundRecord(0, 0.0, (), **line))
         assert (restored["suspects"], restored.get("unusual", {})) == (line["suspects"], unusual)
-        assert shared == line
-        assert len(shared["suspects"]) == len(line["suspects"])
+        assert (shared.suspects, shared.unusual) == (line["suspects"], unusual)
+        assert len(shared.suspects) == len(line["suspects"])
         before = line

@@ -9,7 +9,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from byzflow import RobustServer, parse
-from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.receiver import Receiver
 from byzflow.aggregation.running_statistics import RunningStatistics
 from byzflow_flower import LocalGrid, Robust
 from tests.flower.federation import (
@@ -170,10 +170,10 @@ def test_the_bound_holds_whoever_is_excluded_or_missing():
         values[:2] *= 1e9
         batches = rng.integers(1, 30, n)
         changes = [{MEAN: row, COUNTER: count} for row, count in zip(values, batches, strict=True)]
-        runner = RoundRunner(parse("median"))
+        receiver = Receiver(parse("median"))
         sizes = list(rng.lognormal(0, 3, n))
         fields = {"senders": range(n), "models": changes, "buffers": [MEAN, COUNTER], "buffer_f": 2, "sizes": sizes}
-        statistics = RunningStatistics(runner, SimpleNamespace(start={}, origin={}, member_sizes=(), **fields))
+        statistics = RunningStatistics(receiver, SimpleNamespace(start={}, origin={}, member_sizes=(), **fields))
         targets = (1 + 1e-9) * values[2:]
         change = statistics.average_changes(rng.choice(n, 2).tolist())[MEAN]
         assert (targets.min(0, initial=0) <= change).all()

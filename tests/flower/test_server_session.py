@@ -1,4 +1,4 @@
-"""`Robust` and `RobustServer` share one session: its f, its log, and its form in a pickle."""
+"""`Robust` and `RobustServer` hold the same receiver: its f, its log, and its form in a pickle."""
 
 import copy
 import dataclasses
@@ -22,7 +22,7 @@ from tests.flower.gross_faults import FAULTS, START, make_reply, protect, train
 
 pytestmark = pytest.mark.medium
 PUBLIC = {"Robust", "RobustServer", "RoundAudit", "Rejection", "Verdict", "ActorPoolConfig"}
-MADE_ON_FIRST_USE = "_loss_check", "_kept_reports"
+MADE_ON_FIRST_USE = "loss_check", "_warnings", "_kept_reports"
 TRANSIENT = {
     "rule",
     "stragglers",
@@ -34,6 +34,8 @@ TRANSIENT = {
     "_is_resumed",
     "unsaved",
     "_board",
+    "_standings",
+    "_step",
 }
 
 
@@ -74,8 +76,10 @@ def list_attributes(value, path, seen):
         for name in MADE_ON_FIRST_USE:
             hasattr(value, name)
         for name in sorted(vars(value).keys() - TRANSIENT):
-            if vars(value)[name] is not None:  # which equals the default of its class
-                yield from list_attributes(vars(value)[name], f"{path}.{name}", seen)
+            attribute = vars(value)[name]
+            default = getattr(type(value), name, None)
+            if type(attribute) is not type(default) or attribute != default:
+                yield from list_attributes(attribute, f"{path}.{name}", seen)
 
 
 def assert_pickle_is_whole(server):
@@ -113,7 +117,7 @@ def test_a_pickled_strategy_names_only_public_classes_and_keeps_all_parts(name, 
     loaded = assert_pickle_is_whole(strategy)
     assert loaded.rule == strategy.rule
     assert (loaded.f, loaded.operator, loaded.audit) == (strategy.f, strategy.operator, strategy.audit)
-    assert (get_run(loaded).aggregator.pool is None) == (name != "pool")
+    assert (get_run(loaded).receiver.pool is None) == (name != "pool")
 
 
 def run_server(server, rounds, model=START, first=1, sites=10):

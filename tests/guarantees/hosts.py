@@ -236,7 +236,7 @@ def _run_server(sites, trace, folder):
         outcome = server.aggregate(replies, start=start if has_start else None)
         trace.models.append(make_model(outcome.value))
         trace.weights.append(outcome.weights)
-        trace.tolerances.append(server._runner.f)
+        trace.tolerances.append(server._receiver.f)
         if number in _list_stops(sites):
             state = server.state_dict()
             server = byzflow.RobustServer(**options)

@@ -44,7 +44,7 @@ def test_a_server_passes_what_the_traits_request(speaks, received):
     start = torch.tensor([3.0, 4.0])
     server.aggregate(UPDATES, start=start)
     server.aggregate({node: UPDATES[node] for node in range(5)}, start=start)
-    assert server._runner.state["received"].tolist() == received
+    assert server._receiver.state["received"].tolist() == received
 
 
 @pytest.mark.parametrize("speaks", [True, False])

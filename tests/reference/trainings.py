@@ -144,15 +144,15 @@ def assert_rounds_match_reference(spec, make_reference, training, validates):
         updates = federation.collect_updates(round)
         outcome = server.aggregate(updates)
         expected = reference.aggregate(updates, federation.compute_loss)
-        exclusions = server._runner.list_exclusions(expected.weights)
+        exclusions = server._receiver.list_exclusions(expected.weights)
         assert {sender: entry.is_strong for sender, entry in exclusions.items()} == expected.excluded, round
         assert outcome.excluded.keys() & outcome.weights.keys() == expected.excluded.keys(), round
         assert list(outcome.weights) == list(expected.weights), round
         assert np.allclose(list(outcome.weights.values()), list(expected.weights.values()), 0, 1e-9), round
         assert np.allclose(np.concatenate(outcome.value), expected.step, 0, 1e-9 * training.lr), round
-        report = report_server_loss(server._runner.operator, server._runner.state)
+        report = report_server_loss(server._receiver.operator, server._receiver.state)
         assert bool(report.warning) == reference.doubts_loss, round
-        assert_scores_match_reference(server._runner.state, reference)
+        assert_scores_match_reference(server._receiver.state, reference)
         federation.model = federation.model + expected.step
 
 

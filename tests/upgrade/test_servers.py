@@ -29,7 +29,7 @@ def read_servers(version):
 def check_resumed(server):
     """It has run six rounds, and excludes sender 0, which reverses its update."""
     assert "vetted_mean" in repr(server)
-    assert list(server._runner.list_exclusions(range(7))) == [0]
+    assert list(server._receiver.list_exclusions(range(7))) == [0]
     updates = 0.5 + 0.1 * np.random.RandomState(6).randn(7, 12)
     updates[0] *= -1
     outcome = server.aggregate(dict(enumerate(updates)))

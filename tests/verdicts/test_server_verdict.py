@@ -145,7 +145,7 @@ def test_new_ids_displace_no_evidence_and_absent_senders_are_not_explained(monke
     assert list(outcome.suspects) == list(outcome.excluded) == [0]
     assert calls[40] == calls[1] > 0
     assert len(server.state_dict()["tensors"]) < 80
-    assert len(server._runner.state["sender_evidence"]) < 80
+    assert len(server._receiver.state["sender_evidence"]) < 80
     resumed.load_state_dict(server.state_dict())
     for returned in server, resumed:
         assert list(aggregate_random_updates(returned, range(7), {0: -9, 1: 9}).suspects) == [0, 1]

@@ -16,10 +16,9 @@ from byzflow.aggregation.state import ByNode
 from byzflow.benchmark.drawn.clients import Clients
 from byzflow.benchmark.drawn.data import Samples
 from byzflow.errors import FederationError
-from byzflow.federation.rounds.aggregation import NodeAggregator
+from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome
 from byzflow.operators import ROUND_START, Operator, takes_round_start
 from byzflow.peers.network.messages import Heard
-from byzflow.peers.vector_aggregator import Outcome
 
 AT_SITES = "sites"
 WITHOUT_F = "without f"
@@ -34,7 +33,7 @@ def make_aggregator(clients: Clients, operator: Operator) -> NodeAggregator:
     aggregator.layers = clients.layers
     if not clients.task.topology:  # `Robust` always has named arrays, and the clients' numbers of examples
         aggregator.needs_layers = True
-        aggregator._examples = dict(enumerate(clients.sizes))
+        aggregator.examples = dict(enumerate(clients.sizes))
     return aggregator
 
 
@@ -68,7 +67,7 @@ class Receiver:
         """Return whether an update has NaN or Inf, or the validation loss overflows with one."""
         if outcome.rejected:
             return True
-        loss = self.aggregator.server_loss
+        loss = self.aggregator.receiver.server_loss
         if loss is None:
             return False
         updates = {**self.vectors, **attacks}.values()
@@ -105,11 +104,11 @@ class Receiver:
         if self.has_validation:
             clients = self.clients
             samples = clients.validators_samples if self.has_validation == AT_SITES else clients.data.validation
-            aggregator.server_loss = partial(self._compute_update_loss, samples)
+            aggregator.receiver.server_loss = partial(self._compute_update_loss, samples)
         if aggregator.operator.declare_traits().raises_f:  # `Robust` passes these facts, and a `Federation` does not
             aggregator.state["reported_examples"] = ByNode(enumerate(self.clients.sizes))
             aggregator.state["model_norm"] = float(self.start.norm())
-        aggregator.round_index = self.round
+        aggregator.receiver.round_index = self.round
         return aggregator.aggregate(Heard(vectors, self.missing), own, self.weights, losses, start=start)
 
     def _collect_losses(self, vectors: Vectors) -> Mapping[Any, float] | None:

@@ -23,8 +23,8 @@ from byzflow.benchmark.drawn.faults import LocalTraining, Replies
 from byzflow.benchmark.drawn.receivers import WITHOUT_F, Receiver, make_aggregator
 from byzflow.benchmark.drawn.tasks import Task
 from byzflow.errors import SpecError
+from byzflow.federation.rounds.aggregation import Outcome
 from byzflow.operators import Operator, takes_bridges
-from byzflow.peers.vector_aggregator import Outcome
 from byzflow.registry.auto import choose_policy, replace_auto
 from byzflow.registry.spec import parse_aggregator
 from byzflow.topology.bridges import find_bridges
@@ -149,10 +149,10 @@ class Run:
         model, missing = self.models[None], tuple(self.clients.plans[round].missing)
         if self.has_validation == WITHOUT_F:
             aggregator = self.aggregators[None]
-            aggregator.f = count_largest_minority(len(replies.sent) + len(missing))
-            aggregator.operator = self.operator.shrunk(self.operator.declared - aggregator.f)
+            aggregator.receiver.f = count_largest_minority(len(replies.sent) + len(missing))
+            aggregator.receiver.operator = self.operator.shrunk(self.operator.declared - aggregator.receiver.f)
         if self.task.sampled:
-            self.aggregators[None].record_sampling(self.task.sampled, self.task.clients)
+            self.aggregators[None].receiver.record_sampling(self.task.sampled, self.task.clients)
         inputs = self.clients, self.aggregators[None], round, model, replies.sent, missing
         step = self._aggregate(Receiver(*inputs, self.has_validation, gains=self.server_optimizer.gains), faulty)
         if step is None:
@@ -276,7 +276,7 @@ def run_cell(
     """
     run = Run(task, make_operator(rule, task, validation), case, validation, observe)
     for aggregator in run.aggregators.values():
-        aggregator.max_validated = max_validated
+        aggregator.receiver.max_validated = max_validated
     scores = []
     site_scores = []
     successes = []

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from copy import copy
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -17,14 +16,14 @@ from torch import Tensor
 from byzflow.aggregation.exclusion import can_exclude
 from byzflow.engine.declared_state import Exclusion, get_sender_state
 from byzflow.federation.processes.node_process import CatchUpContext
-from byzflow.federation.rounds.aggregation import NodeAggregator
+from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.federation.rounds.own_history import OwnHistory
 from byzflow.peers.catch_up import compute_median_model, find_run_progress
 from byzflow.peers.network.latest import LatestInbox
 from byzflow.peers.network.local import MAX_ROUNDS_AHEAD
 from byzflow.peers.network.messages import Heard, NodeId
-from byzflow.peers.vector_aggregator import Outcome, is_valid_vector
+from byzflow.peers.vector_aggregator import is_valid_vector
 
 # A slow peer's gradient may come from a very old model.
 MAX_STEP_FACTOR = 3.0
@@ -238,11 +237,13 @@ class AsyncContext(CatchUpContext):
 
 
 def _list_suspects(aggregator: NodeAggregator, nodes: Iterable[NodeId]) -> dict[NodeId, Exclusion]:
-    return {node: exclusion for node, exclusion in aggregator.list_exclusions(nodes).items() if exclusion.is_strong}
+    return {
+        node: exclusion for node, exclusion in aggregator.receiver.list_exclusions(nodes).items() if exclusion.is_strong
+    }
 
 
 def _forget_state(aggregator: NodeAggregator) -> NodeAggregator:
     """Return a copy without evidence, which only clips: one round never excludes."""
-    fresh = copy(aggregator)
+    fresh = aggregator.fork()
     fresh.state = {}
     return fresh

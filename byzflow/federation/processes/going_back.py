@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.aggregation import suspects
-from byzflow.aggregation.round_runner import node_sort_key
 from byzflow.checkpoints.run_folder import find_free_name, make_notes
+from byzflow.common.name_lists import node_sort_key
 from byzflow.common.output_files import copy_mode, replace_file
 from byzflow.errors import NotWritten
 from byzflow.federation.processes.deployment import Deployment

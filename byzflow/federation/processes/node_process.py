@@ -308,13 +308,13 @@ class CatchUpContext(NodeContext):
         if t != self.jumped or usual is None:
             return await super().aggregate(t, heard, own, stage)
         trusted = self._drop_excluded(heard)
-        if len(trusted.values) > 2 * usual.f:  # else too few are left for a median
+        if len(trusted.values) > 2 * usual.receiver.f:  # else too few are left for a median
             heard = trusted
-        aggregator = NodeAggregator(adapt_to_no_own_row(usual.operator, usual.f), usual.f, "none")
+        aggregator = NodeAggregator(adapt_to_no_own_row(usual.operator, usual.receiver.f), usual.receiver.f, "none")
         return await self._aggregate_with(aggregator, t, heard, None, stage)
 
     def _list_excluded(self, nodes: Collection[NodeId]) -> Collection[NodeId]:
-        return () if self.aggregator is None else self.aggregator.list_exclusions(nodes)
+        return () if self.aggregator is None else self.aggregator.receiver.list_exclusions(nodes)
 
     def _drop_excluded(self, heard: Heard) -> Heard:
         """Return the messages with the excluded senders as missing, for an aggregator that does not know them."""

@@ -75,7 +75,7 @@ class BasePeer(Follower):
             self._saved_exclusions = excluded
 
     def _list_excluded(self) -> set[NodeId]:
-        return set(self._aggregator.list_exclusions(self.common.contributors))
+        return set(self._aggregator.receiver.list_exclusions(self.common.contributors))
 
     def _list_message_checks(self) -> dict[str, Check | tuple[Check, Handler]]:
         return {
@@ -156,7 +156,7 @@ class BasePeer(Follower):
 
     def _complete_report(self, report: RoundReport) -> RoundReport:
         """Add the evidence, which a round with a stand-in for the aggregator lacks."""
-        findings = self._aggregator.judge_nodes(self.common.senders(self.id, report.round))
+        findings = self._aggregator.receiver.judge_nodes(self.common.senders(self.id, report.round))
         if findings.suspects is not None:
             report = replace(report, **findings._asdict())
         return report

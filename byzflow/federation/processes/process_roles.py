@@ -89,10 +89,10 @@ class Server(NodeProcess):
         check_server_loss(deployment.operator, server_loss := getattr(self.model, "server_loss", None))
         if server_loss is not None:
             updates = deployment.exchange == "updates"
-            self.aggregator.server_loss = lambda step: self.model.compute_loss_after_step(step, updates)
+            self.aggregator.receiver.server_loss = lambda step: self.model.compute_loss_after_step(step, updates)
         self._set_aside = self.common.set_aside
         if self._set_aside:  # the others alone can be suspect
-            self.aggregator.members = self.common.contributors - self._set_aside
+            self.aggregator.receiver.members = self.common.contributors - self._set_aside
         self._going_back = GoingBack(deployment, self._saver)
         self._probes = ProbeRounds()
         self._lacks_evaluation = False
@@ -306,7 +306,7 @@ class Server(NodeProcess):
         """Tell the verdict the sizes of sites with their own data. Each site tests on the same share of its rows."""
         known = self.common.rounds._examples
         if known is not None and len(set(known.values())) == 1 and sites:
-            self.aggregator._examples = {node: metrics.get(SAMPLES, 1.0) for node, metrics in sites.items()}
+            self.aggregator.examples = {node: metrics.get(SAMPLES, 1.0) for node, metrics in sites.items()}
 
     def _handle_metrics(self, message: Message) -> None:
         if message.sender in self._set_aside:

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 from typing import Any
 
+from byzflow.federation.rounds.aggregation import Outcome
 from byzflow.peers.network.messages import NodeId
-from byzflow.peers.vector_aggregator import Outcome
 
 
 def merge_findings(outcomes: Sequence[Outcome]) -> dict[str, Any]:

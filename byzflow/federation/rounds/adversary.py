@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence, Set
-from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
 from statistics import fmean
@@ -275,8 +274,9 @@ class Attacker:
         if id != attackers[0]:
             joint = await view.wait_for_vectors(JOINT_ATTACK, t, attackers[:1], self._patience)
             return joint.get(attackers[0])
-        aggregator = copy(server.aggregator)  # it may travel to a worker, which the live members cannot
-        aggregator.members, aggregator.layers = None, aggregator.layers or run.layers
+        aggregator = server.aggregator.fork()  # it may travel to a worker, which the live members cannot
+        aggregator.receiver.members = None
+        aggregator.layers = aggregator.layers or run.layers
         preview = ServerPreview(aggregator, run.senders(audience.receiver, t), honest, attackers)
         vector = None
         try:

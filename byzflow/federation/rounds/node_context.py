@@ -15,14 +15,14 @@ from byzflow.actors.subtask import Pool
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.errors import FederationError, Stopped, WorkerDied, format_error
 from byzflow.federation.rounds.adversary import DERIVED_FROM, AdversaryView, Attacker, Audience, Audiences, Observation
-from byzflow.federation.rounds.aggregation import NodeAggregator
+from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome
 from byzflow.federation.rounds.schedule import RoundBarrier, Run
 from byzflow.ledger import Ledger
 from byzflow.operators import takes_bridges, takes_round_start
 from byzflow.peers.network.local import LocalNetwork
 from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.peers.network.quantized import widen
-from byzflow.peers.vector_aggregator import NO_VECTOR, Outcome, is_valid_vector, is_vector
+from byzflow.peers.vector_aggregator import NO_VECTOR, is_valid_vector, is_vector
 
 if TYPE_CHECKING:
     from byzflow.peers.network.tcp import TcpNetwork
@@ -293,8 +293,8 @@ class NodeContext:
         self, aggregator: NodeAggregator, t: int, heard: Heard, own: Any, start: Any = None, weights: Any = None
     ) -> Outcome:
         """Return an outcome without reporting it. `start` and `weights` replace the round's first model and weights."""
-        aggregator.audit = self.audits(t)
-        aggregator.round_index = t
+        aggregator.receiver.needs_audit = self.audits(t)
+        aggregator.receiver.round_index = t
         if aggregator.neutral == "own" and not self.participant.byzantine and not is_valid_vector(own, None):
             own = await self.model()
         if aggregator.needs_layers and aggregator.layers is None:
@@ -317,7 +317,7 @@ class NodeContext:
             start = None
         if needs_server and server is None:
             problem = "the server made no update of its own"
-            return Outcome(None, str(aggregator.operator), missing=heard.missing, problem=problem)
+            return Outcome(operator=str(aggregator.operator), missing=heard.missing, problem=problem)
         if self.pool is None:
             return aggregator.aggregate(heard, own_row, weights, losses, server, start)
         return await aggregator.aggregate_on_pool(self.pool, heard, own_row, weights, losses, server, start)

@@ -16,17 +16,18 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.aggregation.exclusion import can_exclude
+from byzflow.aggregation.neighbour_monitor import LagVote
 from byzflow.aggregation.participation import count_neutral_votes
 from byzflow.engine.declared_state import Declaration, get_declared_state, get_sender_state
 from byzflow.engine.stack import StackResult, Vectors, is_screened_stackable, run_screened_stack, run_stack
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.rounds.adversary import AttackVectors, Audience, Audiences
-from byzflow.federation.rounds.aggregation import NodeAggregator
+from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome
 from byzflow.federation.rounds.node_context import NodeEvent, is_training_attacker
 from byzflow.federation.runtime.lockstep_context import Exchange, SteppedContext
 from byzflow.operators import ROUND_START, Operator, takes_bridges, takes_round_start
 from byzflow.peers.network.messages import NodeId
-from byzflow.peers.vector_aggregator import LagVote, Outcome, is_vector
+from byzflow.peers.vector_aggregator import is_vector
 from byzflow.registry.spec import parse_attack
 from byzflow.topology.topology import Topology
 
@@ -68,7 +69,7 @@ class WeightTotals:
         missing = tuple(self.missing)
         if len(graph) <= MAX_NODES_IN_DICT:
             means, receivers = dict(means), dict(receivers)
-        outcome = Outcome(None, self.operator, means, missing=missing, votes=self.votes, receivers=receivers)
+        outcome = Outcome(operator=self.operator, weights=means, missing=missing, votes=self.votes, receivers=receivers)
         unusual = {node: note for node, note in self.unusual.items() if node not in (self.suspects or ())}
         return replace(outcome, suspects=self.suspects, unusual=unusual, lag_votes=self.lag_votes)
 
@@ -250,25 +251,26 @@ def _screen_batch(
         context = contexts[k]
         aggregator = aggregators[k]
         senders = [context.id, *context.heard.values]
-        aggregator.round_index = context.round
+        aggregator.receiver.round_index = context.round
         state = {name: part.split_table(after[name][k, : len(senders)]) for name, part in declared.items()}
         if is_sparse and ROUND_START in extras:
             aggregator.measure_lag(context.heard.values, context.own_vector, extras[ROUND_START][k])
-        aggregator.store_state(state, senders)
-        findings = aggregator.judge_nodes([*senders, *context.heard.failed])
+        aggregator.receiver.store_state(state, senders)
+        findings = aggregator.receiver.judge_nodes([*senders, *context.heard.failed])
         if totals.suspects is not None:
             totals.suspects |= findings.suspects or {}
         totals.unusual |= findings.unusual
         totals.lag_votes += aggregator.lag_votes
     for name in shared:
         for k in np.flatnonzero(~np.isnan(after[name][:, 0])).tolist():
-            aggregators[k].state = {**aggregators[k].state, name: torch.from_numpy(after[name][k].copy())}
+            receiver = aggregators[k].receiver
+            receiver.state = {**receiver.state, name: torch.from_numpy(after[name][k].copy())}
     return batch
 
 
 def _stack_shared_state(name: str, aggregators: Sequence[NodeAggregator]) -> NDArray[np.float64]:
     """Return one vector of each node, (nodes, k), with NaN for a node that has none yet."""
-    entries: list[Any] = [aggregator.state.get(name) for aggregator in aggregators]
+    entries: list[Any] = [aggregator.receiver.state.get(name) for aggregator in aggregators]
     if any(entry is None or entry.shape != entries[0].shape for entry in entries):
         return Declaration(math.nan).stack_entries(name, entries)
     return torch.stack(entries).numpy()
@@ -280,7 +282,7 @@ def _stack_state(name: str, part: Declaration, contexts: Sequence[SteppedContext
     entries: list[Any] = []
     for k, context in enumerate(contexts):
         assert context.aggregator is not None
-        if known := context.aggregator.state.get(name):
+        if known := context.aggregator.receiver.state.get(name):
             places += range(k * n, k * n + 1 + len(context.heard.values))
             entries += map(known.get, (context.id, *context.heard.values))
     rows = part.stack_entries(name, entries)

@@ -9,8 +9,8 @@ from typing import Any
 
 from flwr.app import ConfigRecord
 
-from byzflow.aggregation.monitor import Observation
 from byzflow.aggregation.monitor_sample import sample_updates
+from byzflow.aggregation.update_warnings import Observation
 from byzflow.verdicts.evaluations import EXAMPLES
 from byzflow_flower.arrays.records import select_records
 from byzflow_flower.arrays.sent_model import SentModel

@@ -18,7 +18,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.receiver import Receiver
 from byzflow.aggregation.state import State
 from byzflow.engine.declared_state import get_sender_state
 from byzflow.engine.extras import expand_state, select_extras_with_votes
@@ -40,7 +40,7 @@ SPAN_WIDTH = 1 << 11  # coordinates
 
 
 def aggregate_parts(
-    runner: RoundRunner, participants: Participants, origin: SentModel, replies: Sequence[Reply], extras: State
+    receiver: Receiver, participants: Participants, origin: SentModel, replies: Sequence[Reply], extras: State
 ) -> Aggregation:
     """Return the update of the arrays that any client sent. With the audit, it always has distances.
 
@@ -50,7 +50,7 @@ def aggregate_parts(
     """
     if not replies:
         raise RowsError("no reply can be used")
-    operator = runner.operator
+    operator = receiver.operator
     parts = group_weights_by_senders(origin, replies)
     models = [reply.arrays for reply in replies]
     everyone = tuple(range(len(replies)))
@@ -58,7 +58,7 @@ def aggregate_parts(
         parts = {everyone: [name for names in parts.values() for name in names]}
         models = [{**origin.arrays, **arrays} for arrays in models]
     sizes = participants.list_declared_sizes([reply.node_id for reply in replies])
-    aggregator = _PartAggregator(runner, origin, models, participants.max_sampled - len(replies), sizes)
+    aggregator = _PartAggregator(receiver, origin, models, participants.max_sampled - len(replies), sizes)
     own_parts, extras = aggregator.average_own_arrays(parts, extras)
     learned = {name for _, result in own_parts for name in result.value}
     results: list[tuple[Senders, Aggregation]] = []
@@ -89,17 +89,17 @@ def aggregate_parts(
 class _PartAggregator:
     """The models of a round, and the number of missing ones. Declared `sizes` cover both."""
 
-    runner: RoundRunner
+    receiver: Receiver
     origin: SentModel
     models: Sequence[Mapping[str, NDArray[Any]]]
     missing: int
     sizes: Sequence[float] | None
 
     def aggregate_part(self, indices: Senders, names: list[str], extras: State) -> Aggregation:
-        runner = self.runner
+        receiver = self.receiver
         n = len(self.models)
         rows = self.origin.view_updates([self.models[index] for index in indices], names)
-        part_extras = select_extras_with_votes(runner.operator, extras, indices, n)
+        part_extras = select_extras_with_votes(receiver.operator, extras, indices, n)
         if SERVER in part_extras:
             part_extras[SERVER] = {name: part_extras[SERVER][name] for name in names}
         absent = self.missing + n - len(indices)  # the number of clients that did not send this part
@@ -107,8 +107,8 @@ class _PartAggregator:
         if self.sizes is not None:  # those of the senders come first
             others = sorted(set(range(n + self.missing)) - set(indices))
             declared = [self.sizes[index] for index in [*indices, *others]]
-        result = runner.aggregate_rows(rows, absent, extras=part_extras, sizes=declared)
-        if runner.needs_audit and result.distances is None:
+        result = receiver.aggregate_rows(rows, absent, extras=part_extras, sizes=declared)
+        if receiver.needs_audit and result.distances is None:
             result = replace(result, distances=_estimate_distances(rows, result.value))
         return result
 
@@ -117,9 +117,9 @@ class _PartAggregator:
     ) -> tuple[list[tuple[Senders, Aggregation]], State]:
         """Return the part of the arrays that clients own, if there is one, and the extras with their claims."""
         everyone = tuple(range(len(self.models)))
-        max_senders = min(2 * self.runner.f, len(everyone) - 1)  # beside f owners, f attackers may send an array
+        max_senders = min(2 * self.receiver.f, len(everyone) - 1)  # beside f owners, f attackers may send an array
         rare = [name for indices, names in parts.items() if len(indices) <= max_senders for name in names]
-        owner_state = self.runner.operator.parts[-1].declare_traits().partial_state
+        owner_state = self.receiver.operator.parts[-1].declare_traits().partial_state
         if not rare or not owner_state:
             return [], extras
         start = self.origin.arrays

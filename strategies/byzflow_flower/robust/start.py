@@ -73,7 +73,7 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
 
 def _needs_final_loss(run: RobustRun) -> bool:
     """Return whether the aggregator does not know the loss of the final model, and the server can measure it."""
-    has_own_data = run.aggregator.server_loss is not None and run.aggregator.validators is None
+    has_own_data = run.receiver.server_loss is not None and run.aggregator.validators is None
     return has_own_data and run.uses_flower_loop and run.wrapped.may_change_step
 
 
@@ -83,7 +83,7 @@ def _record_final_loss(run: RobustRun, result: Result) -> None:
         return
     try:
         sent_part = ArrayRecord({name: result.arrays[name] for name in run.aggregator.model.record or result.arrays})
-        loss = measure_loss(LossCalls(run.aggregator), sent_part)
+        loss = measure_loss(LossCalls(run.receiver), sent_part)
     except Exception as error:  # the training is done, and only the verdict needs this number
         getLogger("flwr").warning("the validation loss of the final model is unknown: %.200r", error)
         return

@@ -19,24 +19,23 @@ from numpy.typing import NDArray
 import byzflow
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.common_numbers import Restore
-from byzflow.aggregation.monitor import Observation
 from byzflow.aggregation.participation import find_common_rejection
+from byzflow.aggregation.receiver import Receiver
 from byzflow.aggregation.round_updates import Changes, Result, RoundUpdates
 from byzflow.aggregation.server_loss import MAX_VALIDATED, SERVER_LOSS, Loss
-from byzflow.aggregation.server_round import run_round
-from byzflow.aggregation.session import ServerSession
+from byzflow.aggregation.update_warnings import Observation
 from byzflow.common.name_lists import join_names
 from byzflow.engine.result import Aggregation
 from byzflow.engine.screening import ScreenedMixing
 from byzflow.errors import FederationError
 from byzflow.registry.auto import skip_filters
-from byzflow.verdicts.hosts import FLOWER
+from byzflow.verdicts.hosts import FLOWER, RoundHost
 from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_flower.arrays.buffers import CLIPPED_MEAN, add_changes, compute_median_buffers
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import INITIAL_MODEL_ADVICE, OTHER_MODEL, Arrays, SentModel, describe_non_finite
 from byzflow_flower.audit.names import insert_names
-from byzflow_flower.audit.round_audit import DROPOUT_REASONS, Rejection, RoundAudit
+from byzflow_flower.audit.round_audit import DROPOUT_REASONS, Rejection, RoundAudit, make_audit
 from byzflow_flower.robust.client_loss import Validators
 from byzflow_flower.robust.differences import ReplyReader
 from byzflow_flower.robust.observation import observe_replies, read_loss
@@ -44,7 +43,6 @@ from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.parts import SERVER, aggregate_parts
 from byzflow_flower.robust.privacy import ServerNoise
 from byzflow_flower.robust.replies import NO_REPLY, Reply
-from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.update_loss import UpdateLoss, choose_array_f
 
@@ -71,57 +69,45 @@ class StepResult:
     restore_common: Restore = lambda name, array: None
 
 
+def choose_host(server_loss: object) -> RoundHost:
+    """The clients of a `ClientLoss` take no pool."""
+    return replace(FLOWER, faster_validation=(MAX_VALIDATED,)) if isinstance(server_loss, Validators) else FLOWER
+
+
 @dataclass
-class RoundAggregator(ServerSession):
-    """Turns the valid replies of a round into one robust update.
+class RoundAggregator:
+    """Hands the valid replies of a round to the receiver, and turns its record into an audit.
 
     `check_missing_votes` raises RowsError if missing clients cannot vote for no change beside these replies.
     """
 
-    rule: RoundSettings
+    receiver: Receiver
     model: ServerModel
     participants: Participants
     noise: ServerNoise | None
     server_update: Callable[[ArrayRecord], ArrayRecord] | None
     check_missing_votes: Callable[[Sequence[Reply]], None]
-    needs_audit: bool = True
-    server_loss: Loss | None = None
     reader: ReplyReader = field(default_factory=lambda: ReplyReader(None))
-    host = FLOWER
     _usual_arrays = frozenset[str]()  # most replies of some round had them
 
     @property
-    def evidence(self) -> Mapping[Any, Any]:
-        """The monitor's evidence. It is no part of `state` here, which apps read and set as `Robust.state`."""
-        return self._evidence
-
-    @evidence.setter
-    def evidence(self, evidence: Mapping[Any, Any]) -> None:
-        self._evidence = evidence
-
-    @property
     def validators(self) -> Validators | None:
-        return self.server_loss if isinstance(self.server_loss, Validators) else None
+        loss = self.receiver.server_loss
+        return loss if isinstance(loss, Validators) else None
 
     def __post_init__(self) -> None:
-        host = FLOWER if self.validators is None else replace(FLOWER, faster_validation=(MAX_VALIDATED,))  # no pool
-        super().__init__(self.rule, host)
-        self.evidence = {}
+        self.receiver.log.format_line = self._format_line
 
     @contextmanager
     def borrow_settings(self, settings: Robust) -> Iterator[None]:
-        """Take `rule`, `operator` and `f` for one call, and give them back.
-
-        Between calls, they are plain attributes of `Robust`, because subclasses assign them, or make them properties.
-        """
-        self.rule = settings.rule
-        self.operator = settings.operator
-        self.f = settings.f
-        self.raised_f = 0
+        """Let the receiver use `operator` and `f` of `Robust`, which a subclass may assign for one round."""
+        receiver = self.receiver
+        receiver.rule = settings.rule
+        receiver.operator = settings.operator
+        receiver.f = settings.f
         yield
-        settings.rule = self.rule
-        settings.operator = self.operator
-        settings.f = self.round_f
+        settings.operator = receiver.operator
+        settings.f = receiver.round_f
 
     def aggregate_replies(
         self, number: int, replies: list[Reply], rejected: list[Rejection], settings: Robust, is_first: bool
@@ -130,54 +116,41 @@ class RoundAggregator(ServerSession):
 
         If no update can be computed, the result has no replies and an empty update, and keeps the aggregator's state.
         """
-        self.round_index = number - 1
-        self.record_sampling(len(self.participants.asked["train"]), self.participants.population)
+        receiver = self.receiver
+        receiver.round_index = number - 1
+        receiver.record_sampling(len(self.participants.asked["train"]), self.participants.population)
         if self.validators is not None:  # these have had their timeout
             self.validators.absent |= {entry.node_id: NO_REPLY for entry in rejected if entry.reason == NO_REPLY}
-        updates = _Replies(self, replies, settings)
-        result = run_round(self, updates)
-        rejected = rejected + [Rejection(replies[row].node_id, fault) for row, fault in result.rejected.items()]
-        accepted = [reply for row, reply in enumerate(replies) if row not in result.rejected]
+        updates = _Replies(self, replies, rejected, settings)
+        step, record = receiver.run_round(updates)
+        rejected = rejected + list(updates.faulty.values())
+        accepted = [reply for row, reply in enumerate(replies) if row not in updates.faulty]
         if is_first:
-            self._raise_if_all_failed(len(accepted), rejected, self.f)
-        findings = result.findings
-        validation = findings.validation
+            self._raise_if_all_failed(len(accepted), rejected, receiver.f)
         if self.validators is not None:
-            validation = validation or self.validators.problem
-            findings.basis["is_loss_of_sites"] = True
-        audit = RoundAudit(
-            number,
-            str(self.operator),
-            result.weights,
-            tuple(rejected),
-            kept_model=result.problem if self.noise is None else "",  # a model without noise would reveal the failure
-            distances=result.distances,
-            exclusions=findings.excluded,
-            suspects=findings.suspects,
-            unusual=findings.unusual,
-            validation=validation,
-            basis=findings.basis,
-            trusted=self.list_trusted(),
-        )
-        if result.step is None:
+            record = replace(record, validation=record.validation or self.validators.problem)
+            record.basis["is_loss_of_sites"] = True
+        if self.noise is not None:  # a model without noise would reveal the failure
+            record = replace(record, problem="")
+        audit = make_audit(record, number, rejected)
+        if step is None:
             return StepResult([], {}, audit)
-        update = dict(result.step.value)
-        if any(type(stage).remember is not byzflow.Operator.remember for stage in self.operator.parts):
+        update = dict(step.result.value)
+        if any(type(stage).remember is not byzflow.Operator.remember for stage in receiver.operator.parts):
             update = {name: values.copy() for name, values in update.items()}  # the state may hold these arrays
-        unusual = findings.unusual | self._report_incomplete_replies(accepted)
-        audit = replace(audit, votes=result.step.votes, unusual=unusual)
+        audit = replace(audit, unusual={**audit.unusual, **self._report_incomplete_replies(accepted)})
         has_changes = True
-        if result.observation is not None:
+        if step.observation is not None:
             losses = {reply.node_id: loss for reply in accepted if math.isfinite(loss := read_loss(reply))}
             examples = {reply.node_id: reply.examples for reply in accepted}
             audit = replace(audit, sizes=updates.find_sizes(accepted), losses=losses, examples=examples)
-            has_changes = bool(result.observation.sample.any()) or any(result.distances.values())
-        step = StepResult(accepted, update, audit, has_changes, add_changes(self.model.origin, result.statistics))
+            has_changes = bool(step.observation.sample.any()) or any(record.distances.values())
+        result = StepResult(accepted, update, audit, has_changes, add_changes(self.model.origin, step.statistics))
         if self.noise is None:  # privacy needs each number clipped
-            step = replace(step, restore_common=self.make_restore(updates, result, self.participants.sizes is not None))
-        for name, values in step.statistics.items():
-            step.restore_common(name, values)
-        return step
+            result = replace(result, restore_common=step.restore_common)
+        for name, values in result.statistics.items():
+            result.restore_common(name, values)
+        return result
 
     def _report_incomplete_replies(self, replies: Sequence[Reply]) -> dict[int, str]:
         """Return a fact on each node that lacks a usual array which others still send, and log it once."""
@@ -191,14 +164,12 @@ class RoundAggregator(ServerSession):
             if lacking:
                 facts[reply.node_id] = f"its replies lack {join_names(lacking, MAX_NAMES)}, which other clients send"
         for node, fact in facts.items():
-            self.log_once("incomplete", WARNING, f"node {node}: {fact}. Unless that is intended, check its code", node)
+            line = f"node {node}: {fact}. Unless that is intended, check its code"
+            self.receiver.log.log_once("incomplete", WARNING, line, node)
         return facts
 
-    def _needs_new_operator(self, f: int | None) -> bool:
-        return True  # what an app has assigned holds for one round
-
-    def _log(self, level: int, line: str) -> None:
-        super()._log(level, f"aggregate_train: {insert_names(line, self.participants.names)}")
+    def _format_line(self, line: str) -> str:
+        return f"aggregate_train: {insert_names(line, self.participants.names)}"
 
     def _raise_if_all_failed(self, num_accepted: int, rejected: Sequence[Rejection], f: int) -> None:
         """Raise FederationError if all clients but f fail for one reason: the app is wrong.
@@ -227,82 +198,94 @@ class RoundAggregator(ServerSession):
 class _Replies(RoundUpdates):
     """The valid replies of a round. The model and the reader keep whether they hold weights or differences."""
 
-    def __init__(self, runner: RoundAggregator, replies: list[Reply], settings: Robust) -> None:
-        self._runner = runner
+    def __init__(
+        self, host: RoundAggregator, replies: list[Reply], rejected: Sequence[Rejection], settings: Robust
+    ) -> None:
+        receiver = host.receiver
+        self.rejected = {entry.node_id: entry.reason for entry in rejected if entry.malformed}
+        self.missing = [entry.node_id for entry in rejected if not entry.malformed]
+        self.faulty: dict[int, Rejection] = {}  # by row, since a node may be asked twice
+        self.has_sizes = host.participants.sizes is not None
+        self._host = host
         self._replies = replies
         self._examples_cap = settings.examples_cap
-        model = self._model = runner.model
+        model = self._model = host.model
         self.senders = [reply.node_id for reply in replies]
         self.models = [reply.arrays for reply in replies]
         self.examples = [reply.examples for reply in replies]
         self.start = model.sent.arrays
-        self.buffer_f = choose_array_f(runner.operator, runner.f, len(replies))
-        self._reading = runner.reader.read_replies(model.sent, replies, self.buffer_f)
+        self.buffer_f = choose_array_f(receiver.operator, receiver.f, len(replies))
+        self._reading = host.reader.read_replies(model.sent, replies, self.buffer_f)
         keeps_buffers = settings.buffers == "server"
-        runner.reader.mark_differences(model, self._reading, replies, runner.f, keeps_buffers)
+        host.reader.mark_differences(model, self._reading, replies, receiver.f, keeps_buffers)
         self.origin = model.origin.arrays
         if settings._buffer_rule == CLIPPED_MEAN and model.sent.buffers:
             unclear = model.open_buffers - model.differences  # these may be values or differences
             self.buffers = set(model.sent.buffers) - unclear
             sizes = self.find_sizes(replies)
             self.sizes = [sizes[node] for node in self.senders if node in sizes]
-            self.member_sizes = runner.participants.list_member_sizes(self.senders)
-        if runner.server_loss is not None and replies:
-            if self._reading == "differences" and isinstance(runner.operator.parts[-1], ScreenedMixing):
+            self.member_sizes = host.participants.list_member_sizes(self.senders)
+        if receiver.server_loss is not None and replies:
+            if self._reading == "differences" and isinstance(receiver.operator.parts[-1], ScreenedMixing):
                 raise FederationError(UNKNOWN_STEP)
             model.match_returned_arrays(replies, self.buffer_f)
             self._loss_buffers = compute_median_buffers(model.sent, [] if keeps_buffers else replies, self.buffer_f)
             self._loss_buffers |= {name: self.start[name] for name in model.open_buffers}  # replies may be differences
 
     def aggregate(self, extras: dict[str, Any]) -> Aggregation:
-        runner = self._runner
-        reader = runner.reader
+        host = self._host
+        reader = host.reader
         aggregate = partial(self._aggregate_consistently, extras | self._collect_extras())
         step = aggregate()
         if step.votes and reader.patterns is None:  # missing clients have voted for no change
-            runner.check_missing_votes(self._replies)
+            host.check_missing_votes(self._replies)
         reading = self._reading
         if reading == "doubt":
             step, reading = reader.choose_safe_reading(self._model, self._replies, step, aggregate)
             self.origin = self._model.origin.arrays
         reader.record_result(self._model.sent, step.value, reading)
-        if runner.noise is None:
+        if host.noise is None:
             return step
-        return runner.noise.divide_by_sampled(step, len(self._replies), len(runner.participants.requests))
+        return host.noise.divide_by_sampled(step, len(self._replies), len(host.participants.requests))
 
     def make_loss(self, server_loss: Loss, statistics: Changes) -> Loss:
         return UpdateLoss(server_loss, self._model, {**self._loss_buffers, **add_changes(self._model.sent, statistics)})
 
     def call_with_loss(self, call: Callable[[Loss], Result], loss: Loss) -> Result:
-        validators = self._runner.validators
+        validators = self._host.validators
         return call(loss) if validators is None else validators.repeat_until_consistent(call, loss)
 
     def observe(self, rows: Sequence[int]) -> Observation:
-        return observe_replies(self._model.origin, [self._replies[row] for row in rows], self._runner.participants)
+        return observe_replies(self._model.origin, [self._replies[row] for row in rows], self._host.participants)
 
     def describe_fault(self, row: int) -> str:
         return self._model.origin.describe_non_finite_update(self.models[row])
+
+    def reject_row(self, row: int) -> None:
+        super().reject_row(row)
+        self.faulty[row] = Rejection(self.senders[row], self.rejected[self.senders[row]])
 
     def find_sizes(self, replies: Sequence[Reply]) -> dict[int, float]:
         """Return each node's number of examples: its capped claim, or its declared size; else {}."""
         if self._examples_cap is not None:
             return {reply.node_id: min(reply.examples, self._examples_cap) for reply in replies}
         nodes = [reply.node_id for reply in replies]
-        return dict(zip(nodes, self._runner.participants.list_declared_sizes(nodes) or (), strict=False))
+        return dict(zip(nodes, self._host.participants.list_declared_sizes(nodes) or (), strict=False))
 
     def _collect_extras(self) -> dict[str, Any]:
-        runner = self._runner
+        host = self._host
         extras: dict[str, Any] = {}
         if self._examples_cap is not None:
             extras["sample_weights"] = np.minimum(np.array(self.examples) / self._examples_cap, 1)
-        if skip_filters(runner.operator).declare_traits().reads_examples:
+        if skip_filters(host.receiver.operator).declare_traits().reads_examples:
             extras["reported_examples"] = list(map(float, self.examples))
-        if runner.server_update is not None:
-            extras[SERVER] = _compute_server_update(runner.server_update, self._model.record, self._model.sent)
+        if host.server_update is not None:
+            extras[SERVER] = _compute_server_update(host.server_update, self._model.record, self._model.sent)
         return extras
 
     def _aggregate_consistently(self, extras: dict[str, Any]) -> Aggregation:
-        aggregate = partial(aggregate_parts, self._runner, self._runner.participants, self._model.origin, self._replies)
+        host = self._host
+        aggregate = partial(aggregate_parts, host.receiver, host.participants, self._model.origin, self._replies)
         if SERVER_LOSS not in extras:
             return aggregate(extras)
         return self.call_with_loss(lambda loss: aggregate(extras | {SERVER_LOSS: loss}), extras[SERVER_LOSS])

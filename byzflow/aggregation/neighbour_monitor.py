@@ -1,0 +1,65 @@
+"""A peer's answer for each neighbour. It compares no updates, and reports its lasting exclusions and dampings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from byzflow.aggregation.exclusion import can_exclude, list_damped, list_exclusions
+from byzflow.aggregation.monitor import Findings
+from byzflow.aggregation.state import ByNode
+from byzflow.verdicts.evidence import SENTENCES, Source
+from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
+
+if TYPE_CHECKING:
+    from byzflow.aggregation.receiver import Receiver
+
+EXCLUDED_ROUNDS = "excluded rounds"
+LAGS = "a neighbour excludes it, but its model may only lag behind, as with fewer local steps"
+LagVote = tuple[Any, float, str]
+
+
+class NeighbourMonitor:
+    """On a sparse graph, peers start a round from different models. One that lags points backwards, as attacks do."""
+
+    lag_votes: Sequence[LagVote] = ()
+    """Each neighbour that only a possible lag keeps from being suspect, with this peer's vote and the evidence."""
+    _distant: frozenset[Any] | None = None  # excluded neighbours that no lag explains; None if none can lag
+
+    def note_distant(self, receiver: Receiver, senders: Iterable[Any], is_distant: Callable[[Any], bool]) -> None:
+        """Note the excluded neighbours that are too far away for a lag. Call it before a round on a sparse graph."""
+        distant = frozenset(receiver.list_exclusions(self._distant or ()))
+        self._distant = distant.union(filter(is_distant, receiver.list_exclusions(senders).keys() - distant))
+
+    def count_exclusions(self, receiver: Receiver, senders: Sequence[Any], excluded: Collection[Any] | None) -> None:
+        """Only a gossip rule ignores brief exclusions itself."""
+        if excluded is None or receiver.operator.starts_from_own:
+            return
+        before = receiver.state.get(EXCLUDED_ROUNDS, {})
+        absent = {node: before[node] for node in before.keys() - set(senders)}
+        receiver.state[EXCLUDED_ROUNDS] = ByNode(absent | {node: before.get(node, 0) + 1 for node in excluded})
+
+    def judge_nodes(self, receiver: Receiver, neighbours: Sequence[Any]) -> Findings | None:
+        """Return the findings; None if the aggregator keeps no evidence."""
+        operator = receiver.operator
+        exclusions = list_exclusions(operator, receiver.state, neighbours)
+        if not can_exclude(operator) or (operator.starts_from_own and exclusions is None):
+            return None
+        rounds = receiver.state.get(EXCLUDED_ROUNDS, {})
+        excluded, suspects, unusual = {}, {}, {}
+        self.lag_votes = votes = []
+        for node, exclusion in (exclusions or {}).items():
+            excluded[node] = exclusion.reason
+            is_lasting = operator.starts_from_own or rounds.get(node, 0) >= MIN_COMPARED_ROUNDS
+            may_lag = self._distant is not None and node not in self._distant and exclusion.agreement is not None
+            if not (exclusion.is_strong and is_lasting):
+                unusual[node] = f"a neighbour excludes it, because {exclusion.reason}"
+            elif may_lag:
+                unusual[node] = LAGS
+                votes.append((node, 1 / len(neighbours), exclusion.reason))
+            else:
+                suspects[node] = exclusion.reason
+        for node in list_damped(operator, receiver.state, neighbours):
+            if node not in excluded:
+                unusual[node] = SENTENCES[Source.DRIFT]
+        return Findings(excluded, suspects, unusual, None, {})

@@ -1,0 +1,443 @@
+"""The receiver of a round's updates. Every server and peer holds one, and only decodes, counts and encodes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from copy import copy
+from dataclasses import dataclass
+from functools import cached_property, partial
+from logging import INFO, WARNING
+from typing import Any, Self, final
+
+import numpy as np
+from torch import Tensor
+
+from byzflow.aggregation import absent_senders
+from byzflow.aggregation.attack_extras import list_stages
+from byzflow.aggregation.common_numbers import restore_equal
+from byzflow.aggregation.exclusion import list_exclusions, report_state
+from byzflow.aggregation.loss_calls import LossCalls
+from byzflow.aggregation.model_arrays import is_floating
+from byzflow.aggregation.monitor import Findings, Monitor
+from byzflow.aggregation.monitor_sample import sample_updates
+from byzflow.aggregation.neighbour_monitor import NeighbourMonitor
+from byzflow.aggregation.participation import aggregate_round, count_largest_minority
+from byzflow.aggregation.receiver_log import ReceiverLog
+from byzflow.aggregation.round_updates import Arrays, Changes, RoundUpdates
+from byzflow.aggregation.running_statistics import RunningStatistics
+from byzflow.aggregation.server_loss import (
+    MAP_LOSSES,
+    MAX_VALIDATED,
+    SERVER_LOSS,
+    Loss,
+    LossCheck,
+    check_max_validated,
+    check_server_loss,
+)
+from byzflow.aggregation.state import copy_tables, pack_tables, state_to_extras, unpack_tables, update_state
+from byzflow.aggregation.suspects import STATE_KEY as EVIDENCE_KEY
+from byzflow.aggregation.tolerance import Tolerance
+from byzflow.aggregation.trusted_nodes import TRUSTED, can_trust, check_trusted
+from byzflow.aggregation.update_warnings import Observation
+from byzflow.common.name_lists import node_sort_key
+from byzflow.engine.declared_state import Exclusion
+from byzflow.engine.result import Aggregation
+from byzflow.errors import ByzflowError, NotEnoughSenders, RowsError
+from byzflow.operators import Operator
+from byzflow.records.record import RoundRecord
+from byzflow.registry.auto import list_server_state, skip_filters
+from byzflow.registry.plugins import OWN_PACKAGES
+from byzflow.upgrade.rules import describe_change
+from byzflow.verdicts.hosts import RoundHost
+
+FEDERATION = RoundHost()
+
+
+@dataclass(frozen=True)
+class Step:
+    """What a host applies to its model after a round."""
+
+    result: Aggregation
+    """Its `value` is the aggregate of the weights."""
+    statistics: Changes
+    """The changes of BatchNorm's statistics that replace their medians."""
+    counted_models: Sequence[Arrays]
+    """The next model keeps each number on which all of these agree."""
+    f: int
+    observation: Observation | None
+
+    def restore_common(self, name: Any, array: Any) -> None:
+        """Give an array of the next model its common numbers. More than f of the models must have that array."""
+        arrays = [model[name] for model in self.counted_models if name in model]
+        if len(arrays) > self.f and arrays[0].dtype == array.dtype:
+            restore_equal(array, arrays)
+
+
+@final
+class Receiver:
+    """The aggregator of one server or peer, its f, and all that it remembers of the senders.
+
+    Attributes
+    ----------
+    rule : chooses `operator` and `f` for each round; None if they are fixed.
+    f, raised_f : the f from which each round starts, and that of the latest round if the aggregator has raised it.
+    state : the memory. A round changes only its own senders' entries, in place. It first copies a state that was set
+        from outside, or that `share_state` has returned. Keys with a space are no extras of the aggregator.
+    members : the current nodes, if nodes join and leave. A memory such as momentum drops those that left long ago.
+    server_loss : the user's function, or its name on the pool.
+    pool : with a loss, a `LossPool` computes it. Without one, a `RoundPool` aggregates.
+    needs_audit : whether to compute the senders' weights, and to monitor their updates.
+    neighbours : only a peer has it. The first sender of its rounds is the peer itself.
+    """
+
+    def __init__(
+        self,
+        operator: Operator,
+        f: int = 0,
+        *,
+        rule: Tolerance | None = None,
+        host: RoundHost = FEDERATION,
+        is_peer: bool = False,
+        server_loss: Any = None,
+        max_validated: int | None = None,
+        trusted: Collection[Any] = (),
+        needs_audit: bool = True,
+    ) -> None:
+        self.operator = operator
+        self.f = f
+        self.raised_f = 0
+        self.rule = rule
+        self.host = host
+        self.server_loss = server_loss
+        self.max_validated = max_validated
+        self.trusted = trusted
+        self.needs_audit = needs_audit
+        self.pool: Any = None
+        self.members: Collection[Any] | None = None
+        self.state: dict[str, Any] = {}
+        self.log = ReceiverLog(host)
+        self.monitor = Monitor()
+        self.neighbours = NeighbourMonitor() if is_peer else None
+        self._own_state: dict[str, Any] | None = None
+        self._max_faulty = 0  # of all members, if the aggregator judges this round as a sample of them
+
+    @classmethod
+    def from_rule(cls, rule: Tolerance, **options: Any) -> Self:
+        return cls(*rule.choose_operator(rule.first_f), rule=rule, **options)
+
+    def check_options(self, has_pool: bool, excluded: Collection[Any] = ()) -> None:
+        """Raise SpecError if the aggregator needs an option that is missing, or would ignore one."""
+        check_server_loss(self.operator, self.server_loss, has_pool=has_pool, option=self.host.loss_option)
+        check_max_validated(self.operator, self.max_validated)
+        check_trusted(self.operator, self.trusted, excluded)
+
+    def choose_f(self, asked: int, members: int, rounds: int, min_f: int = 0) -> None:
+        """Choose the aggregator of a round that asks so many of the members. A fifth is at least `min_f`.
+
+        It comes before `run_round`, because a host needs f to wait for replies, and to decode them.
+        """
+        if self.rule is None:
+            return
+        f = self.rule.choose_f(asked, members, rounds)
+        if self.rule.tolerates_fifth:
+            f = max(f or 0, min_f)
+        self.operator, self.f = self.rule.choose_operator(f)
+        self.raised_f = 0
+
+    def record_sampling(self, asked: int, members: int) -> None:
+        """Prepare a round that asks so many of the members."""
+        is_judged = asked < members and self.operator.parts[-1].declare_traits().judges_samples
+        self._max_faulty = count_largest_minority(members) if is_judged else 0
+
+    def run_round(self, updates: RoundUpdates) -> tuple[Step | None, RoundRecord]:
+        """Turn the updates into a step, and judge their senders. Without a step, the memory stays as it is."""
+        self.raised_f = 0
+        statistics = RunningStatistics(self, updates)
+        try:
+            result = self._aggregate(updates, statistics)
+        except (NotEnoughSenders, RowsError) as error:
+            return None, self.skip_round(updates, error)
+        self._undo_overshoot(result, updates.origin)
+        accepted = self._reject(updates, result.rejected)
+        exclusions = self.store_state(result.state, updates.senders)
+        observation = updates.observe(accepted) if self.needs_audit else None
+        self.monitor.observe_round(self, result, updates.senders, exclusions, observation)
+        record = self._make_record(updates, result, accepted)
+        changes = statistics.finish_round(result)
+        counted_models = self._list_counted_models(updates, result, record)
+        return Step(result, changes, counted_models, self.round_f, observation), record
+
+    def skip_round(self, updates: RoundUpdates, error: Exception) -> RoundRecord:
+        """Return the record of a round in which the model stays as it is."""
+        self._reject(updates, [row for row in range(len(updates.senders)) if updates.describe_fault(row)])
+        return self._make_record(updates, None, (), updates.explain_failure(str(error)))
+
+    def _aggregate(self, updates: RoundUpdates, statistics: RunningStatistics) -> Aggregation:
+        """Call the aggregator. If it raises f, the rest of the round uses that."""
+        loss_calls = LossCalls(self)
+        if self.server_loss is None or not updates.senders:
+            extras = self.collect_extras(updates.senders)
+        else:
+            extras = self._prepare_validation(updates, statistics, loss_calls)
+        if updates.start and updates.senders and skip_filters(self.operator).declare_traits().raises_f:
+            extras["model_norm"] = _estimate_model_norm(updates)
+            if self.server_loss is None:
+                extras["statistics_norms"] = statistics.measure_norms()
+        result = updates.aggregate(extras)
+        self.raised_f = int(report_state(self.operator, result.state).raised_f)
+        if self.raised_f:
+            line = f"more than f={self.f} updates are far from the others, so each such round tolerates any minority"
+            self.log.log_once("raised f", WARNING, f"{line}, here f={self.raised_f}")
+        loss_calls.log_cost()
+        return result
+
+    def _prepare_validation(
+        self, updates: RoundUpdates, statistics: RunningStatistics, loss_calls: LossCalls
+    ) -> dict[str, Any]:
+        """Return the extras with the loss. That loss first chooses the statistics of all candidate models."""
+        updates.call_with_loss(statistics.validate_mean, lambda changes: updates.make_loss(loss_calls, changes)({}))
+        changes = statistics.average_changes()
+        extras = self.collect_extras(updates.senders, updates.make_loss(loss_calls, changes))
+        if self.pool is not None and MAP_LOSSES in self.operator.accepts:
+            make_model = updates.make_loss(lambda model: model, changes)
+            extras[MAP_LOSSES] = lambda calls: loss_calls.compute_losses(call(make_model) for call in calls)
+        return extras
+
+    def collect_extras(self, senders: Sequence[Any], server_loss: Loss | None = None) -> dict[str, Any]:
+        """Return the state, the trust and the loss as extras of a call whose rows come from these senders."""
+        state = {name: value for name, value in self.state.items() if " " not in name}
+        if unknown := state.keys() - self.operator.accepts:
+            for name in unknown & list_server_state():  # a resumed "auto" may have lost its validation data
+                del state[name]
+        extras = state_to_extras(state, senders)
+        if server_loss is not None:
+            extras[SERVER_LOSS] = self.loss_check.wrap_loss(server_loss, self.operator)
+        if self.max_validated is not None:
+            extras[MAX_VALIDATED] = self.max_validated
+        if self.trusted and TRUSTED in self.operator.accepts:
+            extras[TRUSTED] = [node in self.trusted for node in senders]
+        if self.may_be_outvoted:
+            extras["max_faulty"] = self._max_faulty
+            extras["list_absent_effects"] = partial(self._list_absent_effects, set(senders))
+        return extras
+
+    def _list_absent_effects(self, senders: Collection[Any]) -> list[float]:
+        """Return those of the current members. A removed attacker must not fill the place of another."""
+        effects = self.effects
+        members = effects if self.members is None else self.members
+        entries = (effects.get(node) for node in members if node not in senders)
+        return [entry.item() for entry in entries if entry is not None]
+
+    def aggregate_rows(self, rows: Any, missing: int, **options: Any) -> Aggregation:
+        """Call `aggregate_round`, on the pool if that has no losses to compute."""
+        is_local = self.pool is None or self.server_loss is not None
+        aggregate = aggregate_round if is_local else self.pool.aggregate_round
+        try:
+            return aggregate(self.operator, rows, missing, f=self.f, audit=self.needs_audit, **options)
+        except ByzflowError as error:
+            if self.host.loss_option != SERVER_LOSS:  # a plugin knows only the name of its extra
+                error.args = (str(error).replace(SERVER_LOSS, self.host.loss_option),)
+            raise
+
+    def _undo_overshoot(self, result: Aggregation, origin: Arrays) -> None:
+        """Undo the stretch in each nonnegative array that only it would make negative, such as Adam's moments."""
+        stretch = report_state(self.operator, result.state).stretch
+        if stretch <= 1 or not origin:
+            return
+        for name, change in result.value.items():
+            start = origin[name]
+            if 0 in start.shape or start.min() < 0:
+                continue
+            is_overshot = (-change > start) & (-change / stretch <= start)
+            if is_overshot.any():
+                change /= stretch
+
+    def _reject(self, updates: RoundUpdates, rows: Collection[int]) -> list[int]:
+        """Reject these rows, which are not finite, and return the others."""
+        for row in rows:
+            updates.reject_row(row)
+        return [row for row in range(len(updates.senders)) if row not in rows]
+
+    def store_state(self, state: Mapping[str, Any], senders: Sequence[Any]) -> dict[Any, Exclusion] | None:
+        """Store the aggregator's next state, log the changes, and return the exclusions among these senders."""
+        earlier = self.list_exclusions(senders)
+        if not self.owns_state:
+            self.state = copy_tables(self.state)
+            self.monitor.forget_standings()
+        others = {name: value for name, value in self.state.items() if " " in name}
+        self.state = self._own_state = update_state(state, senders, self.state) | others
+        absent_senders.shorten_state(self.operator, self.state, self.evidence, len(senders))
+        if self.members is not None:
+            absent_senders.drop_departed(self.operator, self.state, self.members)
+        if self.operator.starts_from_own:
+            absent_senders.drop_old_neighbours(self.operator, self.state)
+        current = list_exclusions(self.operator, self.state, senders)
+        if self.neighbours is None:
+            self.log.log_exclusions(earlier, current or {})
+        else:
+            self.log.log_exclusions(earlier, current or {}, peer=senders[0])
+            self.neighbours.count_exclusions(self, senders, current)
+        return current
+
+    def judge_nodes(self, neighbours: Iterable[Any] = ()) -> Findings:
+        """Return the findings on a server's members. A peer judges these neighbours instead."""
+        if self.neighbours is not None and (findings := self.neighbours.judge_nodes(self, list(neighbours))):
+            return findings
+        return self.monitor.judge_nodes(self)
+
+    def _make_record(
+        self, updates: RoundUpdates, result: Aggregation | None, accepted: Sequence[int], problem: str = ""
+    ) -> RoundRecord:
+        senders = updates.senders
+        facts = self.judge_nodes([*senders, *updates.missing])._asdict()
+        if result is not None:
+            facts["weights"] = _sum_by_sender(senders, result.weights, accepted)
+            facts["distances"] = _sum_by_sender(senders, result.distances, accepted)
+            facts["votes"] = result.votes
+        if self.trusted or can_trust(self.operator):
+            facts["trusted"] = tuple(sorted(self.trusted, key=node_sort_key))
+        return RoundRecord(
+            self.round_index,
+            seconds=0.0,
+            connected=tuple(dict.fromkeys([*senders, *updates.rejected, *updates.missing])),
+            operator=str(self.operator),
+            rejected=updates.rejected,
+            missing=tuple(updates.missing),
+            problem=problem,
+            **facts,
+        )
+
+    def _list_counted_models(self, updates: RoundUpdates, result: Aggregation, record: RoundRecord) -> list[Arrays]:
+        """Return the models whose equal numbers the result keeps; [] if the rule decides all numbers.
+
+        Rejected and excluded senders do not count. One of more than f senders is honest. A plugin may add noise.
+        """
+        if self.rule is None:
+            return []
+        ignored = {*record.excluded, *record.rejected}
+        models = [model for node, model in zip(updates.senders, updates.models, strict=True) if node not in ignored]
+        # A named stage keeps its result, so it may only drop updates, or have lost the numbers by rounding.
+        *earlier, last = stages = list_stages(self.operator)
+        only_filters = all(getattr(stage, "drops_rows", False) or stage.name == "layerwise" for stage in earlier)
+        is_auto = bool(self.rule.policy.rule) and only_filters and not self.is_outvoted
+        is_auto &= last.name in ("mean", self.rule.policy.rule.partition("(")[0])  # an app may assign another rule
+        only_rounds = self.operator.shift_invariant and not (updates.has_sizes or result.votes)
+        only_rounds &= all(type(stage).__module__.partition(".")[0] in OWN_PACKAGES for stage in stages)
+        return models if (is_auto or only_rounds) and len(models) > self.round_f else []
+
+    @property
+    def round_index(self) -> int:
+        """The number of the round, from 0. The host sets it."""
+        return self.log.round_index
+
+    @round_index.setter
+    def round_index(self, index: int) -> None:
+        self.log.round_index = index
+
+    @property
+    def round_f(self) -> int:
+        return self.raised_f or self.f
+
+    @property
+    def tolerates_minority(self) -> bool:
+        """Whether f is the largest minority of the round."""
+        return self.rule is not None and self.rule.tolerates_minority
+
+    @property
+    def may_be_outvoted(self) -> bool:
+        return self._max_faulty > self.f
+
+    @property
+    def is_outvoted(self) -> bool:
+        """Whether the aggregator has dropped most of the latest sample."""
+        return self.may_be_outvoted and report_state(self.operator, self.state).is_outvoted
+
+    @property
+    def effects(self) -> Mapping[Any, Any]:
+        """The aggregator's ranking of the senders so far."""
+        return report_state(self.operator, self.state).effects
+
+    @property
+    def evidence(self) -> Mapping[Any, Any]:
+        """The monitor's part of the state."""
+        evidence: Mapping[Any, Any] = self.state.get(EVIDENCE_KEY, {})
+        return evidence
+
+    @property
+    def owns_state(self) -> bool:
+        return self.state is self._own_state
+
+    @cached_property
+    def loss_check(self) -> LossCheck:
+        return LossCheck(self.host.loss_option)
+
+    def list_exclusions(self, nodes: Iterable[Any]) -> dict[Any, Exclusion]:
+        return list_exclusions(self.operator, self.state, nodes) or {}
+
+    def share_state(self) -> dict[str, Any]:
+        """Return the state, which no later round will change."""
+        self._own_state = None
+        return self.state
+
+    def fork(self) -> Receiver:
+        """Return a receiver with the same memory, whose rounds change nothing here."""
+        self.share_state()
+        fork = copy(self)
+        fork.log = copy(self.log)
+        fork.monitor = copy(self.monitor)
+        fork.neighbours = copy(self.neighbours)
+        fork.loss_check = copy(self.loss_check)
+        return fork
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return all that the constructor does not give, without a private class. Pickles hold these keys."""
+        return {
+            "auto rule": "" if self.rule is None else self.rule.policy.rule,
+            "operator": self.operator,
+            "f": self.f,
+            "raised f": self.raised_f,
+            "max faulty": self._max_faulty,
+            "members": self.members,
+            "memory": pack_tables(self.share_state()),
+            "log": self.log.state_dict(),
+            "monitor": self.monitor.state_dict(),
+            "loss check": self.loss_check.state_dict(),
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from a `state_dict`. "auto" continues with today's rule, and with the stored f."""
+        self.operator = state["operator"]
+        self.f = state["f"]
+        self.raised_f = state["raised f"]
+        self._max_faulty = state["max faulty"]
+        self.members = state["members"]
+        self.state = unpack_tables(state["memory"])
+        self.log.load_state_dict(state["log"])
+        self.monitor.load_state_dict(state["monitor"])
+        self.loss_check.load_state_dict(state["loss check"])
+        if self.rule is not None and self.rule.policy.rule != state["auto rule"]:
+            self.operator, self.f = self.rule.choose_operator(self.f)
+            if self.operator != state["operator"]:
+                self.log.write(INFO, describe_change(state["operator"], self.operator))
+
+
+def _estimate_model_norm(updates: RoundUpdates) -> float:
+    """Return the norm of the sent weights, from a sample of them; 0 if the replies are differences."""
+    weights = [array for name, array in updates.origin.items() if name not in updates.buffers and is_floating(array)]
+    size = sum(math.prod(array.shape) for array in weights)
+    if not size:
+        return 0.0
+    sample, _ = sample_updates([weights])
+    return math.hypot(*sample[np.isfinite(sample)].tolist()) * math.sqrt(size / sample.size)
+
+
+def _sum_by_sender(senders: Sequence[Any], values: Tensor | None, rows: Sequence[int]) -> dict[Any, float]:
+    """Return the weights or distances of these rows by sender. A node that was asked twice gets the sum."""
+    if values is None:
+        return {}
+    numbers = values.tolist()
+    totals: dict[Any, float] = {}
+    for row in rows:
+        totals[senders[row]] = totals.get(senders[row], 0.0) + numbers[row]
+    return totals

@@ -1,0 +1,85 @@
+"""The lines that a receiver logs during a round. What follows from a round's record is in `verdicts/round_log`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from logging import INFO, WARNING, getLogger
+from typing import Any
+
+from byzflow.aggregation.tolerance import Tolerance
+from byzflow.common.name_lists import node_sort_key
+from byzflow.engine.declared_state import Exclusion
+from byzflow.errors import sanitize_line
+from byzflow.verdicts.hosts import RoundHost
+
+MAX_LOGGED_RETURNS = 2
+MAX_LOGGED_SUBJECTS = 10  # the verdict has all
+
+
+class ReceiverLog:
+    """What a receiver has logged, so that it does not repeat itself. It replaces its tables, so a copy is its own."""
+
+    round_index = 0
+    is_silent = False
+    format_line: Callable[[str], str] | None = None
+    """Adds a host's prefix, or its names of nodes."""
+    _subjects: Mapping[str, tuple[Any, ...]] = {}  # by kind of line
+    _quiet_nodes = frozenset[Any]()
+    _tolerance = (-1, INFO)  # f, and the level of its line
+
+    def __init__(self, host: RoundHost) -> None:
+        self._host = host
+
+    def write(self, level: int, line: str) -> None:
+        if not self.is_silent:
+            getLogger(self._host.logger).log(level, "%s", line if self.format_line is None else self.format_line(line))
+
+    def log_round(self, level: int, line: str) -> None:
+        self.write(level, sanitize_line(f"round {self.round_index + 1}: {line}"))
+
+    def log_once(self, kind: str, level: int, line: str, subject: Any = None) -> None:
+        """Log a line, unless one of its kind was logged for this subject, or for many others."""
+        subjects = self._subjects.get(kind, ())
+        if subject not in subjects and len(subjects) < MAX_LOGGED_SUBJECTS:
+            self._subjects = {**self._subjects, kind: (*subjects, subject)}
+            self.log_round(level, line)
+
+    def log_tolerance(self, rule: Tolerance, f: int, asked: int, members: int, rounds: int, prefix: str) -> None:
+        """Log an f that the user has not given, when it changes or when the members outgrow the samples."""
+        if not rule.chooses_f or self._tolerance == (f, WARNING):
+            return
+        level, line = rule.describe_f(f, asked, members, rounds, self._host.loss_option)
+        if (f, level) != self._tolerance:
+            self._tolerance = f, level
+            getLogger(self._host.logger).log(level, "%s: %s", prefix, line)
+
+    def log_exclusions(
+        self, earlier: Mapping[Any, Exclusion], current: Mapping[Any, Exclusion], peer: Any = None
+    ) -> None:
+        """Log each exclusion and return. Once they prove brief, they are weak evidence, and get a lower level."""
+        for node in sorted(earlier.keys() ^ current.keys(), key=node_sort_key):
+            change = f"is excluded: {current[node].reason}" if node in current else "is no longer excluded"
+            line = f"node {node} {change}"
+            if node in current and len(self._quiet_nodes) >= MAX_LOGGED_RETURNS:
+                self._quiet_nodes |= {node}
+            level = self._host.exclusion_levels[node in self._quiet_nodes]
+            if peer is not None:  # no warning, since each neighbour would repeat it
+                level = min(level, INFO)
+                line = f"at node {peer}, {line}"
+            self.log_round(level, line)
+        if returned := earlier.keys() - current.keys():
+            self._quiet_nodes |= returned
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "round": self.round_index,
+            "subjects": self._subjects,
+            "quiet nodes": self._quiet_nodes,
+            "tolerance": self._tolerance,
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.round_index = state["round"]
+        self._subjects = state["subjects"]
+        self._quiet_nodes = state["quiet nodes"]
+        self._tolerance = state["tolerance"]
