@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from logging import getLogger
-from typing import Any
+from typing import Any, ClassVar
 
 from byzflow.aggregation.choice import DEFAULT_NUM_ROUNDS
 from byzflow.aggregation.declared_sizes import check_sizes
@@ -15,15 +15,23 @@ from byzflow.aggregation.participation import MIN_ASKED
 from byzflow.aggregation.receiver import Receiver, Step
 from byzflow.aggregation.sent_updates import SentUpdates, describe_form, make_zero_update, make_zeros_of_form
 from byzflow.aggregation.tolerance import Tolerance
+from byzflow.common.attributes import StoredPart
 from byzflow.common.name_lists import node_sort_key
 from byzflow.errors import RowsError, SpecError
 from byzflow.records.record import RoundRecord
 from byzflow.registry.auto import USE_AUTO, describe_choice, replace_auto
 
 
-class ArrayAggregator:
+class ArrayAggregator(StoredPart):
     """Counts the members, decodes their updates, and returns each result in the form of one update."""
 
+    STORED: ClassVar = {
+        "structure": "structure",
+        "course": "course",
+        "members": "members",
+        "last_value": "last_value",
+        "form": "form",
+    }
     structure = ""
     """That of an update, once more than f senders have agreed on it."""
     course: Mapping[str, Any] = {}
@@ -132,21 +140,3 @@ class ArrayAggregator:
         if self.form:
             return make_zeros_of_form(*json.loads(self.form))
         raise RowsError(problem)
-
-    def state_dict(self) -> dict[str, Any]:
-        return {
-            "receiver": self.receiver.state_dict(),
-            "structure": self.structure,
-            "course": self.course,
-            "members": self.members,
-            "last value": self.last_value,
-            "form": self.form,
-        }
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.receiver.load_state_dict(state["receiver"])
-        self.structure = state["structure"]
-        self.course = state["course"]
-        self.members = state["members"]
-        self.last_value = state["last value"]
-        self.form = state["form"]

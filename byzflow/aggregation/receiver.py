@@ -393,30 +393,30 @@ class Receiver:
     def state_dict(self) -> dict[str, Any]:
         """Return all that the constructor does not give, without a private class. Pickles hold these keys."""
         return {
-            "auto rule": "" if self.rule is None else self.rule.policy.rule,
+            "auto_rule": "" if self.rule is None else self.rule.policy.rule,
             "operator": self.operator,
             "f": self.f,
-            "raised f": self.raised_f,
-            "max faulty": self._max_faulty,
+            "raised_f": self.raised_f,
+            "max_faulty": self._max_faulty,
             "members": self.members,
             "memory": pack_tables(self.share_state()),
             "log": self.log.state_dict(),
             "monitor": self.monitor.state_dict(),
-            "loss check": self.loss_check.state_dict(),
+            "loss_check": self.loss_check.state_dict(),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a `state_dict`. "auto" continues with today's rule, and with the stored f."""
         self.operator = state["operator"]
         self.f = state["f"]
-        self.raised_f = state["raised f"]
-        self._max_faulty = state["max faulty"]
+        self.raised_f = state["raised_f"]
+        self._max_faulty = state["max_faulty"]
         self.members = state["members"]
         self.state = unpack_tables(state["memory"])
         self.log.load_state_dict(state["log"])
         self.monitor.load_state_dict(state["monitor"])
-        self.loss_check.load_state_dict(state["loss check"])
-        if self.rule is not None and self.rule.policy.rule != state["auto rule"]:
+        self.loss_check.load_state_dict(state["loss_check"])
+        if self.rule is not None and self.rule.policy.rule != state["auto_rule"]:
             self.operator, self.f = self.rule.choose_operator(self.f)
             if self.operator != state["operator"]:
                 self.log.write(INFO, describe_change(state["operator"], self.operator))

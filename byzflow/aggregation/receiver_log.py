@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from logging import INFO, WARNING, getLogger
-from typing import Any
+from typing import Any, ClassVar
 
 from byzflow.aggregation.tolerance import Tolerance
+from byzflow.common.attributes import StoredPart
 from byzflow.common.name_lists import node_sort_key
 from byzflow.engine.declared_state import Exclusion
 from byzflow.errors import sanitize_line
@@ -16,9 +17,15 @@ MAX_LOGGED_RETURNS = 2
 MAX_LOGGED_SUBJECTS = 10  # the verdict has all
 
 
-class ReceiverLog:
+class ReceiverLog(StoredPart):
     """What a receiver has logged, so that it does not repeat itself. It replaces its tables, so a copy is its own."""
 
+    STORED: ClassVar = {
+        "round_index": "round_index",
+        "logged_subjects": "_subjects",
+        "quiet_nodes": "_quiet_nodes",
+        "logged_tolerance": "_tolerance",
+    }
     round_index = 0
     is_silent = False
     format_line: Callable[[str], str] | None = None
@@ -69,17 +76,3 @@ class ReceiverLog:
             self.log_round(level, line)
         if returned := earlier.keys() - current.keys():
             self._quiet_nodes |= returned
-
-    def state_dict(self) -> dict[str, Any]:
-        return {
-            "round": self.round_index,
-            "subjects": self._subjects,
-            "quiet nodes": self._quiet_nodes,
-            "tolerance": self._tolerance,
-        }
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.round_index = state["round"]
-        self._subjects = state["subjects"]
-        self._quiet_nodes = state["quiet nodes"]
-        self._tolerance = state["tolerance"]

@@ -7,11 +7,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from inspect import signature, unwrap
 from numbers import Integral
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 import torch
 
+from byzflow.common.attributes import StoredPart
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.engine.array_passes import Addresses, ModelLoss
 from byzflow.errors import ArgumentError, SpecError
@@ -98,7 +99,7 @@ def _needs_two_arguments(function: Loss) -> bool:
     return False
 
 
-class LossCheck:
+class LossCheck(StoredPart):
     """Tests whether the loss rises for a damaged model, and repeats for the same one, until it has passed.
 
     The damage is a reversed step. It grows only while the loss does not clearly rise, because a model that overflows
@@ -108,6 +109,15 @@ class LossCheck:
     function may have been corrected.
     """
 
+    STORED: ClassVar = {
+        "is_wrong": "is_wrong",
+        "warning": "warning",
+        "jitter_warning": "_jitter_warning",
+        "balance": "_balance",
+        "reversal": "_reversal",
+        "first_peak": "_first_peak",
+        "short_losses": "_short_losses",
+    }
     is_wrong = False
     """Whether the loss has failed the test. `warning` then says how."""
     _option = SERVER_LOSS
@@ -120,26 +130,6 @@ class LossCheck:
     def __init__(self, option: str = SERVER_LOSS) -> None:
         self.warning = ""
         self._option = option
-
-    def state_dict(self) -> dict[str, Any]:
-        return {
-            "is wrong": self.is_wrong,
-            "warning": self.warning,
-            "jitter warning": self._jitter_warning,
-            "balance": self._balance,
-            "reversal": self._reversal,
-            "first peak": self._first_peak,
-            "short losses": self._short_losses,
-        }
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.is_wrong = state["is wrong"]
-        self.warning = state["warning"]
-        self._jitter_warning = state["jitter warning"]
-        self._balance = state["balance"]
-        self._reversal = state["reversal"]
-        self._first_peak = state["first peak"]
-        self._short_losses = state["short losses"]
 
     def record_digits(self, result: Any) -> None:
         """Note a result of the user's function, unless an earlier one had more digits than half precision."""

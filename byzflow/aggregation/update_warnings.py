@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.aggregation.concentration import describe_concentration
+from byzflow.common.attributes import StoredPart
 from byzflow.common.name_lists import join_names
 from byzflow.engine.array_passes import ArrayPasses
 from byzflow.engine.screening import ScreenedMixing
@@ -49,26 +50,19 @@ class Observation(NamedTuple):
     models: Sequence[NDArray[Any]] = ()
 
 
-class UpdateWarnings:
+class UpdateWarnings(StoredPart):
+    STORED: ClassVar = {
+        "rounds": "_rounds",
+        "sparse_rounds": "_sparse_rounds",
+        "frozen_rounds": "_frozen_rounds",
+        "has_warned": "_has_warned",
+    }
+
     def __init__(self) -> None:
         self._rounds = 0
         self._sparse_rounds = 0  # in a row
         self._frozen_rounds = Counter[str]()  # by array
         self._has_warned: set[str] = set()
-
-    def state_dict(self) -> dict[str, Any]:
-        return {
-            "rounds": self._rounds,
-            "sparse rounds": self._sparse_rounds,
-            "frozen rounds": dict(self._frozen_rounds),
-            "warned": set(self._has_warned),
-        }
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._rounds = state["rounds"]
-        self._sparse_rounds = state["sparse rounds"]
-        self._frozen_rounds = Counter(state["frozen rounds"])
-        self._has_warned = set(state["warned"])
 
     def list_warnings(
         self,

@@ -124,7 +124,7 @@ def list_subclasses(sources, names):
 
 def test_no_class_subclasses_the_receiver_or_a_host():
     sources = read_sources()
-    assert all(any(f"\nclass {name}:" in code for code in sources.values()) for name in HOLDERS)
+    assert all(any(re.search(rf"\nclass {name}\b", code) for code in sources.values()) for name in HOLDERS)
     assert list_subclasses(sources, HOLDERS) == set()
     assert list_subclasses({"mixer": "class Mixer(Base, byzflow.RobustServer): ..."}, HOLDERS) == {"Mixer"}
 

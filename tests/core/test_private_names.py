@@ -36,9 +36,6 @@ OWN_PRIVATE_NAMES = {
     "byzflow.actors.conformance": {"_inside"},  # a method of its own test object
     "byzflow.actors.waiting": {"_default_executor", "_max_workers"},  # of asyncio; without them, no step passes
     "byzflow.aggregation.exclusion": {"_report_server_loss"},  # of Operator; the manual documents it
-    "byzflow_flower.robust.pickles": {
-        "_changes", "_kept_reports", "_model", "_noise", "_participants", "_repeats", "_strategy",
-    },
     "byzflow.engine.kernels": {"_kernels_"},
     "byzflow.peers.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink
     "byzflow.peers.network.tcp": {"_close_after_delivery"},

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping
+from typing import ClassVar
 
 from flwr.app import Array, ArrayRecord
 
 from byzflow.aggregation.model_arrays import find_tied_arrays
+from byzflow.common.attributes import StoredPart
 from byzflow.errors import ArgumentError, SpecError, suggest_names
 
 COPY_NAME_PATTERN = re.compile(
@@ -24,8 +26,10 @@ COPY_NAME_PATTERN = re.compile(
 """Parts of an array's name, between dots, that mark a copy of another array."""
 
 
-class Ties:
+class Ties(StoredPart):
     """The arrays that follow another one: name -> name that clients send back. With None, a possible tie is refused."""
+
+    STORED: ClassVar = {"leaders": "leaders", "guesses": "_guesses", "sent_back": "_sent_back"}
 
     def __init__(self, declared: Mapping[str, str] | None) -> None:
         if declared is not None:

@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from logging import WARNING, getLogger
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.aggregation.reported_scores import cap_counts
+from byzflow.common.attributes import StoredPart
 from byzflow_flower.audit.names import insert_names
 from byzflow_flower.robust.claims import (
     MAX_OWN_FACTOR,
@@ -37,13 +38,14 @@ NAMING_SPREADS = 2  # a client is named if it moves a mean by so many times the 
 CLEAR_FIT = 4  # a metric is a count, or none, if that explains the clients' values so many times better
 
 
-class ClaimGuard:
+class ClaimGuard(StoredPart):
     """Chooses the values for the app's code. `mode` is the option `function_metrics` of `Robust`.
 
     The keys of claims are tuples that end with the name of the value. `f` is that of the latest scores. `sizes` are
     the numbers of examples that the server's owner has declared, by node. A claim up to that number is never cut.
     """
 
+    STORED: ClassVar = {"f": "f", "sizes": "sizes", "names": "names", "reported": "_reported"}
     sizes: Mapping[int, float] = {}
     names: Mapping[int, str] = {}
 

@@ -22,12 +22,13 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from logging import getLogger
 from statistics import median
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.aggregation.model_arrays import find_variances
+from byzflow.common.attributes import StoredPart
 from byzflow.engine.result import Aggregation
 from byzflow.errors import SpecError
 from byzflow_flower.arrays.sent_model import Arrays, SentModel
@@ -50,7 +51,7 @@ MAX_SINE_ALONG, MIN_SINE_APART = 1e-4, 0.1  # a step is a multiple of one vector
 SERVER_OPTIMIZERS = ("FedOpt", "FedAvgM")
 
 
-class ReplyReader:
+class ReplyReader(StoredPart):
     """Decides for each round whether its replies hold weights or differences.
 
     `patterns` is the option `differences` of `Robust`. With None, the signs of this module decide. `fixes_buffers`
@@ -58,6 +59,13 @@ class ReplyReader:
     negative variance. That shows that they hold differences of the buffers too.
     """
 
+    STORED: ClassVar = {
+        "has_buffer_differences": "has_buffer_differences",
+        "server_takes": "_server_takes",
+        "has_seen_sign": "_has_seen_sign",
+        "has_warned": "_has_warned",
+        "last_round": "_last_round",
+    }
     fixes_buffers = False
     has_buffer_differences = False
 

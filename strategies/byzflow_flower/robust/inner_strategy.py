@@ -81,20 +81,20 @@ class InnerStrategy:
         guard: ClaimGuard,
     ) -> None:
         is_plain = is_plain and metrics != "median"
-        self._metrics = metrics
+        self.metrics = metrics
         self.guard = guard
         self._model = model
         self._participants = nodes
         self._noise = noise
         self.is_plain_mean = is_plain
-        self._strategy = strategy
+        self.strategy = strategy
         self._privacy_wrappers = find_privacy_wrappers(strategy)
         averages = (wrapping.AVERAGING_CLASSES | {FIXED_CLIPPING}) if noise else wrapping.AVERAGING_CLASSES
         # "Own" steps are those that may do more than average. These two hold the name of such a method, or "".
         self._own_train = wrapping.find_custom_step(strategy, wrapping.TRAIN_STEPS, averages)
         self._own_evaluate = wrapping.find_custom_step(strategy, wrapping.EVALUATE_STEPS)
         self._own_loop = getattr(type(strategy), "start", Strategy.start) is not Strategy.start
-        self._repeats = LogBackoff()
+        self.repeats = LogBackoff()
         # Whether `aggregate_train` gets each client's model, and not the robust one in all replies.
         self._gets_own_replies = is_plain and bool(self._own_train) and not self._privacy_wrappers
         self.innermost = wrapping.find_innermost(strategy)  # it samples nodes and names the weights
@@ -106,12 +106,12 @@ class InnerStrategy:
     @property
     def may_change_step(self) -> bool:
         """Whether the next model may differ from the one that was validated, as with FedAdam."""
-        return bool(wrapping.find_custom_step(self._strategy, wrapping.TRAIN_STEPS, PLAIN_CLASSES))
+        return bool(wrapping.find_custom_step(self.strategy, wrapping.TRAIN_STEPS, PLAIN_CLASSES))
 
     @property
     def score_rule(self) -> str:
         """The name of the rule for the reported metrics."""
-        if "median" in (self.guard.mode, self._metrics):
+        if "median" in (self.guard.mode, self.metrics):
             return "median"
         return "mean" if self.is_plain_mean or self.guard.mode == "mean" else "clipped mean"
 
@@ -122,12 +122,12 @@ class InnerStrategy:
         becomes a warning when the step reads a value of a reply.
         """
         if text := self._describe_own_train():
-            logger.log(INFO if wrapping.can_pass_on(self._strategy) else WARNING, "%s", text)
+            logger.log(INFO if wrapping.can_pass_on(self.strategy) else WARNING, "%s", text)
         for text in (self._describe_own_evaluate(), self._describe_own_loop()):
             if text:
                 logger.info("%s", text)
         if not self._own_train:
-            other = wrapping.find_unknown_aggregate_method(self._strategy)
+            other = wrapping.find_unknown_aggregate_method(self.strategy)
             if other:
                 logger.info("%s", _describe_unknown_step(other))
 
@@ -143,7 +143,7 @@ class InnerStrategy:
 
     def _describe_own_train(self) -> str:
         """Return the notice that a custom step of training gets equal replies, or "" if none is due."""
-        if not self._own_train or self._gets_own_replies or self._metrics is not None:
+        if not self._own_train or self._gets_own_replies or self.metrics is not None:
             return ""
         text = (
             f"{self._own_train} gets the same robust model and the median of each metric in all replies. That matters "
@@ -160,9 +160,9 @@ class InnerStrategy:
 
     def _describe_own_evaluate(self, has_one_value: bool = False) -> str:
         """Return the notice that a custom step of evaluation gets protected metrics, or "" if none is due."""
-        if not self._own_evaluate or self.is_plain_mean or self._metrics is not None:
+        if not self._own_evaluate or self.is_plain_mean or self.metrics is not None:
             return ""
-        if wrapping.extends_fedavg_evaluation(self._strategy):
+        if wrapping.extends_fedavg_evaluation(self.strategy):
             return (
                 f"{self._own_evaluate} gets each client's own numbers, up to {MAX_OWN_FACTOR} times the usual ones. "
                 'strategy_metrics="clipped" protects it better, "plausible" accepts that, and "own" changes no value'
@@ -180,7 +180,7 @@ class InnerStrategy:
         if not self._own_loop or self.is_plain_mean:
             return ""
         return (
-            f"{type(self._strategy).__name__}.start is protected only where it calls self.aggregate_train and "
+            f"{type(self.strategy).__name__}.start is protected only where it calls self.aggregate_train and "
             "self.aggregate_evaluate: do not let it read replies itself"
         )
 
@@ -242,11 +242,11 @@ class InnerStrategy:
         except StepFailed as error:
             if is_first and handover.has_honest_disagreement:
                 raise FederationError(str(error)) from error.__cause__
-            if self._repeats.should_log("train"):
+            if self.repeats.should_log("train"):
                 logger.warning("aggregate_train: round %d changes nothing: %s", result.audit.server_round, error)
             return self._get_unchanged_model(), None
-        can_pass_on = bool(self._own_train) and wrapping.can_pass_on(self._strategy)
-        watcher: Any = self._strategy if wrapping.is_older_api(self._strategy) else handover
+        can_pass_on = bool(self._own_train) and wrapping.can_pass_on(self.strategy)
+        watcher: Any = self.strategy if wrapping.is_older_api(self.strategy) else handover
         if can_pass_on and watcher.was_read:
             text = self._describe_own_train()
             if text:
@@ -266,11 +266,11 @@ class InnerStrategy:
 
         def call_strategy(protection: Protection) -> MetricRecord | None:
             handover = Handover(replies, scores, f, protection, self.guard)
-            if protection == "agreed" and not self._own_evaluate and wrapping.is_older_api(self._strategy):
+            if protection == "agreed" and not self._own_evaluate and wrapping.is_older_api(self.strategy):
                 loss = scores.summarize(replies)[OLDER_LOSS]  # there, the step itself averages the losses
                 handover.set_metric(OLDER_LOSS, [loss] * len(replies))
             metrics = handover.call_strategy(self._make_view(), "evaluate", server_round, bool(self._own_evaluate))
-            is_affected = handover.was_read or not wrapping.can_pass_on(self._strategy)
+            is_affected = handover.was_read or not wrapping.can_pass_on(self.strategy)
             if is_affected:
                 text = self._describe_own_evaluate(has_one_value=not f or len(replies) <= 2 * f + 1)
                 if text:
@@ -286,11 +286,11 @@ class InnerStrategy:
             except StepFailed:
                 raise
             except Exception as error:  # a client's value, such as 0, must not end the run
-                if self._repeats.should_log("plausible"):
+                if self.repeats.should_log("plausible"):
                     logger.warning("%s raised %.200r, and gets clipped metrics", self._own_evaluate, error)
             return call_strategy("clipped" if f else "agreed")
         except StepFailed as error:
-            if self._repeats.should_log("evaluate"):
+            if self.repeats.should_log("evaluate"):
                 logger.warning("aggregate_evaluate: round %d has no result: %s", server_round, error)
             return None
 
@@ -309,21 +309,21 @@ class InnerStrategy:
     def _log_score_gap(self, scores: Scores, replies: Sequence[Reply]) -> None:
         """Log once that a reported score of an evaluation is far from Flower's mean."""
         function = getattr(self.innermost, "evaluate_metrics_aggr_fn", None)
-        reports_scores = is_from_flower(function) or (function is None and self._metrics != "own")
+        reports_scores = is_from_flower(function) or (function is None and self.metrics != "own")
         if self._own_evaluate:
-            reports_scores &= wrapping.extends_fedavg_evaluation(self._strategy)
+            reports_scores &= wrapping.extends_fedavg_evaluation(self.strategy)
         if reports_scores and (text := scores.describe_gap(replies)):
             self.guard.warn_once("score gap", text, INFO)
 
     def _make_view(self) -> Strategy:
         """Return the strategy for one call. Its class is made at run time, so it could not be copied or pickled."""
-        return wrapping.wrap_with_robust_average(self._strategy, self._model.finalize_model)
+        return wrapping.wrap_with_robust_average(self.strategy, self._model.finalize_model)
 
     def _choose_training_protection(self) -> Protection:
         """Return "own" if the strategy gets each client's values in training, or "agreed" if all get the same."""
         if self._gets_own_replies:
             return "own"
-        if self._metrics == "own" and not self.is_plain_mean:
+        if self.metrics == "own" and not self.is_plain_mean:
             return "own"
         return "agreed"
 
@@ -331,13 +331,13 @@ class InnerStrategy:
         """Return the `protection` of the `Handover` for an evaluation. An "own" result means no protection at all."""
         if self.is_plain_mean:
             return "own" if self._own_evaluate else "agreed"
-        if self._metrics == "own":
+        if self.metrics == "own":
             return "own"
-        if not self._own_evaluate or self._metrics == "median":
+        if not self._own_evaluate or self.metrics == "median":
             return "agreed"
-        if self._metrics == "plausible":
+        if self.metrics == "plausible":
             return "plausible"
-        if self._metrics is None and wrapping.extends_fedavg_evaluation(self._strategy):  # FedAvg's result is clipped
+        if self.metrics is None and wrapping.extends_fedavg_evaluation(self.strategy):  # FedAvg's result is clipped
             return "plausible"
         return "clipped" if f else "agreed"  # with f = 0, clipping would change no finite value
 

@@ -6,13 +6,18 @@ id that first appears after the last reply of a disconnected one takes its place
 """
 
 from collections.abc import Collection, Iterable
+from typing import ClassVar
+
+from byzflow.common.attributes import StoredPart
 
 
-class Members:
+class Members(StoredPart):
     """The round in which each member was first listed, and that of its last reply, by its latest id.
 
     A member whose id is unknown has a negative one.
     """
+
+    STORED: ClassVar = {"round": "_round", "first_listed": "_first_listed", "last_reply": "_last_reply"}
 
     def __init__(self) -> None:
         self._round = 0

@@ -4,10 +4,11 @@ import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from logging import getLogger
-from typing import Any
+from typing import Any, ClassVar
 
 from flwr.app import Message
 
+from byzflow.common.attributes import StoredPart
 from byzflow.errors import FederationError
 from byzflow_flower.audit.round_audit import DROPOUT_REASONS, Rejection, RoundAudit
 from byzflow_flower.robust.members import Members
@@ -16,9 +17,26 @@ from byzflow_flower.robust.sizes import NodeSizes, ReportedSizes
 logger = getLogger("flwr")  # Flower's own
 
 
-class Participants:
+class Participants(StoredPart):
     """The nodes of the latest round, with their declared sizes, and the members of the run."""
 
+    STORED: ClassVar = {
+        "num_members": "num_members",
+        "max_sampled": "max_sampled",
+        "connected": "connected",
+        "departed": "departed",
+        "joined": "joined",
+        "saved": "saved",
+        "configured": "configured",
+        "excluded": "excluded",
+        "population": "population",
+        "counts_listed": "counts_listed",
+        "has_warned_of_growth": "has_warned_of_growth",
+        "names": "names",
+        "registered_names": "registered_names",
+        "requests": "requests",
+        "asked": "asked",
+    }
     departed: tuple[int, ...] = ()
     """The nodes that were connected in the round before, and no longer are."""
     joined: tuple[int, ...] = ()

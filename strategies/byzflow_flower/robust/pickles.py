@@ -1,27 +1,23 @@
-"""The private parts of a `Robust` as built-in types. A stored run holds no grid, and resumes from its checkpoint."""
+"""The private parts of a `Robust` in a pickle: the arguments of their constructors, and their states.
+
+A stored run holds no grid, and resumes from its checkpoint.
+"""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
-from functools import reduce
 from typing import Any
 
-import msgspec
-
 from byzflow.aggregation.receiver import Receiver
-from byzflow.aggregation.state import pack_tables, unpack_tables
+from byzflow.operators import Operator
 from byzflow.registry.policies import Policy
 from byzflow.upgrade.rules import upgrade_rule
-from byzflow.upgrade.states import RemovedPart
-from byzflow.verdicts.evaluations import Evaluation
-from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow_flower.arrays.sent_model import SentModel
-from byzflow_flower.audit.reputation import Reputation
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.internals import drop_array_caches
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.client_loss import Validators
+from byzflow_flower.robust.differences import ReplyReader
 from byzflow_flower.robust.grace import Grace
 from byzflow_flower.robust.inner_strategy import InnerStrategy
 from byzflow_flower.robust.options import DEFAULT_BUFFERS
@@ -34,33 +30,9 @@ from byzflow_flower.robust.sizes import SIZES_BY_NAME, NodeSizes
 from byzflow_flower.robust.step import RoundAggregator, choose_host
 from byzflow_flower.robust.stragglers import Stragglers
 from byzflow_flower.robust.wrapping import is_older_api
-from byzflow_flower.upgrade import upgrade_packed_run
+from byzflow_flower.upgrade import convert_packed_run
 
 Plain = dict[str, Any]
-SESSION_PARTS = {
-    "session": "",
-    "model": "model",
-    "ties": "model.ties",
-    "reader": "reader",
-    "nodes": "participants",
-    "members": "participants.members",
-    "sizes": "participants.sizes",
-}
-RUN_PARTS = {
-    "run": "",
-    "wrapped": "wrapped",
-    "wrapped repeats": "wrapped._repeats",
-    "guard": "wrapped.guard",
-    "trail": "trail",
-    "changes": "trail._changes",
-    "change repeats": "trail._changes._repeats",
-}
-"""The path of each part, by its key in pickles. A key must not change."""
-REBUILT = (
-    *("nodes", "aggregator", "resumable", "grace", "stragglers", "_model", "_participants", "noise", "_noise"),
-    *("check_missing_votes", "receiver", "sent", "reputation", "_kept_reports", "suspect_history"),
-)
-"""Attributes of these parts that `unpack_run` sets by itself."""
 SIZES = {"declared": NodeSizes, **SIZES_BY_NAME}
 PRIVATE_CLASSES: tuple[type, ...] = RobustRun, RoundSettings, type(DEFAULT_BUFFERS)
 """Those of the attributes of a `Robust`."""
@@ -76,85 +48,107 @@ def pack_part(part: object) -> tuple[str, Any]:
 
 def unpack_part(kind: str, plain: Any) -> Any:
     if kind == "run":
-        return unpack_run(upgrade_packed_run(plain))
+        return unpack_run(plain if "arguments" in plain else convert_packed_run(plain))
     if kind == "rule":
         return _unpack_rule(plain)
     return DEFAULT_BUFFERS
 
 
 def pack_run(run: RobustRun) -> Plain:
-    session = run.aggregator
+    host = run.aggregator
     receiver = run.receiver
-    trail = run.trail
-    plain = dict.fromkeys(["sizes", "noise", "server loss", "client loss", "grace", "sent"])
-    sent = [record for message in run.nodes.requests for record in message.content.array_records.values()]
-    drop_array_caches([session.model.record, *sent])
-    for name, kind in SIZES.items():
-        if type(run.nodes.sizes) is kind:
-            plain["sizes"] = name
-    if session.noise is not None:
-        plain["noise"] = session.noise.wrapper
-    if session.validators is None:
-        plain["server loss"] = run.receiver.server_loss
-    else:
-        plain["client loss"] = session.validators.settings
-    if run.grace is not None:
-        plain["grace"] = run.grace.seconds
-    if hasattr(session.model, "sent"):
-        plain["sent"] = _pack_fields(session.model.sent)
-    return plain | {
-        "receiver": receiver.state_dict(),
-        "options": {
-            "max_validated": receiver.max_validated,
-            "trusted": receiver.trusted,
-            "needs_audit": receiver.needs_audit,
-        },
+    requested = [record for message in run.nodes.requests for record in message.content.array_records.values()]
+    drop_array_caches([host.model.record, *requested])
+    arguments = {
+        "strategy": run.wrapped.strategy,
+        "is_plain_mean": run.wrapped.is_plain_mean,
+        "strategy_metrics": run.wrapped.metrics,
+        "function_metrics": run.wrapped.guard.mode,
+        "sizes": next((name for name, kind in SIZES.items() if type(run.nodes.sizes) is kind), None),
+        "noise": host.noise and host.noise.wrapper,
+        "differences": host.reader.patterns,
+        "fixes_buffers": host.reader.fixes_buffers,
+        "server_update": host.server_update,
+        "server_loss": receiver.server_loss if host.validators is None else None,
+        "client_loss": host.validators and host.validators.settings,
+        "max_validated": receiver.max_validated,
+        "trusted_nodes": receiver.trusted,
+        "audit": receiver.needs_audit,
         "pool": receiver.pool and receiver.pool.__getstate__(),
-        "session": _pack_parts(session, SESSION_PARTS),
-        "parts": _pack_parts(run, RUN_PARTS),
-        "hung timeouts": run.stragglers.hung_timeouts,
-        "reputation": _pack_fields(trail.reputation),
-        "kept reports": {node: report._asdict() for node, report in trail._kept_reports.items()},
-        "suspect history": msgspec.to_builtins(trail.suspect_history),
+        "checkpoint": run.checkpoint,
+        "grace": run.grace and run.grace.seconds,
+        "hung_timeouts": run.stragglers.hung_timeouts,
     }
+    state = {key: part.state_dict() for key, part in _get_parts(run).items()}
+    if hasattr(host.model, "sent"):
+        state["sent"] = {field.name: getattr(host.model.sent, field.name) for field in dataclasses.fields(SentModel)}
+    return {"arguments": arguments, "state": state}
 
 
 def unpack_run(plain: Plain) -> RobustRun:
-    strategy = plain["parts"]["wrapped"]["values"]["_strategy"]
-    nodes = Participants(None)
-    if plain["sizes"] is not None:
-        nodes.sizes = object.__new__(SIZES[plain["sizes"]])  # the constructors would warn again
-    model = ServerModel(None)
-    if plain["sent"] is not None:
-        model.sent = SentModel(**unpack_tables(plain["sent"]))
-    noise = None if plain["noise"] is None else ServerNoise(plain["noise"])
-    loss: Any = plain["server loss"] if plain["client loss"] is None else Validators(plain["client loss"])
-    wrapped = InnerStrategy(strategy, model, nodes, noise, False, None, ClaimGuard("capped"))
-    receiver = Receiver(plain["receiver"]["operator"], host=choose_host(loss), server_loss=loss, **plain["options"])
-    receiver.load_state_dict(plain["receiver"])
-    session = RoundAggregator(receiver, model, nodes, noise, None, wrapped.check_missing_votes)
-    _restore_parts(session, SESSION_PARTS, plain["session"])
-    if plain["pool"] is not None:
-        from byzflow.actors.loss_pool import unpack_pool
-
-        receiver.pool = unpack_pool(plain["pool"], loss)
-    grace = None if plain["grace"] is None else Grace(plain["grace"])
-    stragglers = Stragglers(plain["hung timeouts"])
-    run = RobustRun(nodes, session, wrapped, _unpack_trail(plain), None, grace=grace, stragglers=stragglers)
-    _restore_parts(run, RUN_PARTS, plain["parts"])
-    if session.validators is not None:
-        session.validators.names = nodes.names
-    if is_older_api(strategy):
-        strategy.guard = wrapped.guard
+    state = plain["state"]
+    run = _build_run(plain["arguments"], state["receiver"]["operator"])
+    for key, part in _get_parts(run).items():
+        part.load_state_dict(state.get(key, {}))
+    if "sent" in state:
+        run.aggregator.model.sent = SentModel(**state["sent"])
+    if run.aggregator.validators is not None:
+        run.aggregator.validators.names = run.nodes.names
     return run
 
 
-def _unpack_trail(plain: Plain) -> AuditTrail:
+def _get_parts(run: RobustRun) -> dict[str, Any]:
+    """Return each part with a state, by its key in pickles."""
+    host = run.aggregator
+    parts = {
+        "run": run,
+        "session": host,
+        "receiver": run.receiver,
+        "model": host.model,
+        "ties": host.model.ties,
+        "reader": host.reader,
+        "nodes": run.nodes,
+        "members": run.nodes.members,
+        "sizes": run.nodes.sizes,
+        "guard": run.wrapped.guard,
+        "wrapped repeats": run.wrapped.repeats,
+        "trail": run.trail,
+    }
+    return {key: part for key, part in parts.items() if part is not None}
+
+
+def _build_run(arguments: Plain, operator: Operator) -> RobustRun:
+    """Unlike the constructor of `Robust`, it checks nothing, logs nothing, and opens no file."""
+    strategy = arguments["strategy"]
+    nodes = Participants(None if arguments["sizes"] is None else object.__new__(SIZES[arguments["sizes"]]))
+    model = ServerModel(None)
+    noise = None if arguments["noise"] is None else ServerNoise(arguments["noise"])
+    guard = ClaimGuard(arguments["function_metrics"])
+    if is_older_api(strategy):
+        strategy.guard = guard
+    is_plain = arguments["is_plain_mean"]
+    wrapped = InnerStrategy(strategy, model, nodes, noise, is_plain, arguments["strategy_metrics"], guard)
+    loss = arguments["server_loss"] if arguments["client_loss"] is None else Validators(arguments["client_loss"])
+    receiver = Receiver(
+        operator,
+        host=choose_host(loss),
+        server_loss=loss,
+        max_validated=arguments["max_validated"],
+        trusted=arguments["trusted_nodes"],
+        needs_audit=arguments["audit"],
+    )
+    if arguments["pool"] is not None:
+        from byzflow.actors.loss_pool import unpack_pool
+
+        receiver.pool = unpack_pool(arguments["pool"], loss)
+    reader = ReplyReader(arguments["differences"], strategy, arguments["fixes_buffers"])
+    host = RoundAggregator(
+        receiver, model, nodes, noise, arguments["server_update"], wrapped.check_missing_votes, reader
+    )
+    grace = None if arguments["grace"] is None else Grace(arguments["grace"])
+    stragglers = Stragglers(arguments["hung_timeouts"])
     trail = AuditTrail(None, None, None)
-    trail.reputation = Reputation(**unpack_tables(plain["reputation"]))
-    trail._kept_reports = {node: Evaluation(**report) for node, report in plain["kept reports"].items()}
-    trail.suspect_history = msgspec.convert(plain["suspect history"], SuspectHistory | None)
-    return trail
+    return RobustRun(nodes, host, wrapped, trail, arguments["checkpoint"], grace=grace, stragglers=stragglers)
 
 
 def _unpack_rule(plain: Plain) -> RoundSettings:
@@ -164,30 +158,3 @@ def _unpack_rule(plain: Plain) -> RoundSettings:
     policy = {field.name: plain["policy"][field.name] for field in dataclasses.fields(Policy)}
     vars(rule).update(plain, policy=Policy(**policy))
     return rule
-
-
-def _pack_fields(record: Any) -> Plain:
-    return pack_tables({field.name: getattr(record, field.name) for field in dataclasses.fields(record)})
-
-
-def _pack_parts(root: object, paths: Mapping[str, str]) -> Plain:
-    """Return the attributes of each part that exists, except for `REBUILT`, and for references to the other parts."""
-    parts = {key: part for key, path in paths.items() if (part := _find_part(root, path)) is not None}
-    linked = set(map(id, parts.values()))
-    plain = {}
-    for key, part in parts.items():
-        own = {name: value for name, value in (part.__getstate__() or {}).items() if id(value) not in linked}
-        current = {name: value for name, value in own.items() if not isinstance(value, RemovedPart)}
-        plain[key] = pack_tables({name: value for name, value in current.items() if name not in REBUILT})
-    return plain
-
-
-def _restore_parts(root: object, paths: Mapping[str, str], plain: Plain) -> None:
-    for key, attributes in plain.items():
-        part = _find_part(root, paths[key])
-        restore = getattr(part, "__setstate__", vars(part).update)
-        restore(unpack_tables(attributes))
-
-
-def _find_part(root: object, path: str) -> Any:
-    return reduce(lambda part, name: getattr(part, name, None), filter(None, path.split(".")), root)

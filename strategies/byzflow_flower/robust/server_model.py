@@ -7,13 +7,14 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 from logging import getLogger
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 from flwr.app import ArrayRecord, Message
 from numpy.typing import NDArray
 
 from byzflow.aggregation.common_numbers import Restore
+from byzflow.common.attributes import StoredPart
 from byzflow.common.name_lists import join_names
 from byzflow_flower.arrays.npy import encode_array
 from byzflow_flower.arrays.records import copy_arrays
@@ -25,9 +26,18 @@ from byzflow_flower.robust.replies import Reply
 logger = getLogger("flwr")  # Flower's own
 
 
-class ServerModel:
+class ServerModel(StoredPart):
     """The model of the latest round. `record` is all that was sent, and `sent` the part that clients send back."""
 
+    STORED: ClassVar = {
+        "record": "record",
+        "buffers": "buffers",
+        "differences": "differences",
+        "open_buffers": "open_buffers",
+        "constants": "_constants",
+        "attached": "_attached",
+        "has_matched": "_has_matched",
+    }
     sent: SentModel
     differences: frozenset[str] = frozenset()
     """The arrays for which this round's replies hold differences or gradients."""

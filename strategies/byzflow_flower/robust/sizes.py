@@ -10,10 +10,11 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from logging import INFO, WARNING, getLogger
 from numbers import Integral
-from typing import Any
+from typing import Any, ClassVar
 
 import byzflow
 from byzflow.aggregation.declared_sizes import assess_protection, check_sizes
+from byzflow.common.attributes import StoredPart
 from byzflow.common.name_lists import join_names
 from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow.verdicts.costs import are_unequal
@@ -41,9 +42,10 @@ def mention_unequal_sizes(examples: Sequence[float], operator: byzflow.Operator,
     )
 
 
-class ReportedSizes:
+class ReportedSizes(StoredPart):
     """The first number of examples that each node has reported. Raises SpecError if the aggregator cannot use sizes."""
 
+    STORED: ClassVar = {"sizes": "_sizes", "changed": "_changed"}
     description = "the first of each node"
     _changed = frozenset[int]()
 
@@ -108,8 +110,10 @@ def parse_sizes(sizes: Any, operator: byzflow.Operator, f: int) -> NodeSizes | R
     return None if sizes is None else NodeSizes(sizes, operator, f)
 
 
-class NodeSizes:
+class NodeSizes(StoredPart):
     """The declared size of each node. Raises SpecError for a wrong size, or an aggregator that cannot use sizes."""
+
+    STORED: ClassVar = {"sizes": "_sizes", "smallest": "_smallest", "started": "_started", "undeclared": "_undeclared"}
 
     def __init__(self, sizes: Mapping[int, float], operator: byzflow.Operator, f: int) -> None:
         if not isinstance(sizes, Mapping) or not all(isinstance(node, Integral) for node in sizes):

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
 from logging import WARNING
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 from flwr.app import ArrayRecord
@@ -24,6 +24,7 @@ from byzflow.aggregation.receiver import Receiver
 from byzflow.aggregation.round_updates import Changes, Result, RoundUpdates
 from byzflow.aggregation.server_loss import MAX_VALIDATED, SERVER_LOSS, Loss
 from byzflow.aggregation.update_warnings import Observation
+from byzflow.common.attributes import StoredPart
 from byzflow.common.name_lists import join_names
 from byzflow.engine.result import Aggregation
 from byzflow.engine.screening import ScreenedMixing
@@ -75,12 +76,13 @@ def choose_host(server_loss: object) -> RoundHost:
 
 
 @dataclass
-class RoundAggregator:
+class RoundAggregator(StoredPart):
     """Hands the valid replies of a round to the receiver, and turns its record into an audit.
 
     `check_missing_votes` raises RowsError if missing clients cannot vote for no change beside these replies.
     """
 
+    STORED: ClassVar = {"usual_arrays": "_usual_arrays"}
     receiver: Receiver
     model: ServerModel
     participants: Participants
