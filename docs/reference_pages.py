@@ -20,6 +20,9 @@ from byzflow.registry.plugins import installed
 FOLDERS = {"operators": "operators", "cli": "commands", "api": "api"}
 """The folder of detailed pages that lies below a committed page in the table of contents."""
 
+WITH_PRIVATE_BASE = {"byzflow.federation.RoundReport"}
+"""The classes whose pages also show inherited members, because their base has no page."""
+
 N, F = 20, 4
 """The participants and the malicious ones of every example: all installed operators are valid for them."""
 
@@ -135,7 +138,8 @@ def name_page(name: str) -> str:
     """Return the page of a public class or function, which autodoc fills."""
     module, _, last = name.rpartition(".")
     kind = "class" if inspect.isclass(reference_tables.resolve_name(name)) else "function"
-    return f"{last}\n{'=' * len(last)}\n\n.. currentmodule:: {module}\n\n.. auto{kind}:: {last}\n"
+    options = "   :inherited-members:\n" if name in WITH_PRIVATE_BASE else ""
+    return f"{last}\n{'=' * len(last)}\n\n.. currentmodule:: {module}\n\n.. auto{kind}:: {last}\n{options}"
 
 
 def write_pages(app: Any) -> None:
