@@ -46,7 +46,7 @@ ACCEPTED = {
             *("node_ids", "num_nodes", "pull_version()", "resources", "Federation.rule", "GossipTraining.rule"),
             *("Message.message_type", "Message.payload", "RoundAudit.metrics()", "Reputation.after()"),
             *("load_slots()", "note_audit()", "RobustReducer.operator", "slot()", "sound"),
-            *("times_left_out", "times_skipped"),
+            *("times_left_out", "times_skipped", "Checkpoint.exchange()", "stored_length()", "stored_metadata()"),
         )
     },
     "*.OperatorExecutor.node_name: is gone": "instances have it",
