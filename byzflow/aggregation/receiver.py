@@ -385,7 +385,7 @@ class Receiver:
         self.share_state()
         fork = copy(self)
         fork.log = copy(self.log)
-        fork.monitor = copy(self.monitor)
+        fork.monitor = Monitor()
         fork.neighbours = copy(self.neighbours)
         fork.loss_check = copy(self.loss_check)
         return fork

@@ -24,6 +24,9 @@ LAYER_ORDERS = {
 CORE_FRAMEWORKS = {"flwr", "lightning", "pytorch_lightning"}
 HOLDERS = {"Receiver", "ArrayAggregator", "NodeAggregator", "RoundAggregator", "RobustServer"}
 """The receiver, and the hosts that decode updates for it. They are held, so that a change reaches all entry points."""
+ENTRY_POINTS = {"Robust", "GossipPeer", "Federation"}
+ENTRY_POINTS_OF_TRIALS = {"AttackedPeer", "GossipTraining", "_TrialRobust", "_OlderTrialRobust"}
+"""These subclasses add attackers, build nodes or relax a check. None of them has a step of a round."""
 MAX_STATEMENTS = 430
 
 
@@ -126,6 +129,7 @@ def test_no_class_subclasses_the_receiver_or_a_host():
     sources = read_sources()
     assert all(any(re.search(rf"\nclass {name}\b", code) for code in sources.values()) for name in HOLDERS)
     assert list_subclasses(sources, HOLDERS) == set()
+    assert list_subclasses(sources, ENTRY_POINTS) == ENTRY_POINTS_OF_TRIALS
     assert list_subclasses({"mixer": "class Mixer(Base, byzflow.RobustServer): ..."}, HOLDERS) == {"Mixer"}
 
 

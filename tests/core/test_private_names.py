@@ -43,6 +43,8 @@ OWN_PRIVATE_NAMES = {
     "byzflow.cli.node": {"_format_line"},  # of a RoundReport
     "byzflow.graph.scheduler": {"_get_pool_advice", "_may_use_pool"},  # of byzflow's steps
     "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
+    "byzflow_flower.robust.inner_strategy": {"_run"},  # these three of Robust
+    "byzflow_flower.robust.scores": {"_run"},
     "byzflow_flower.robust.step": {"_buffer_rule"},  # of Robust
     "byzflow_flower.robust.stragglers": {"_deliver_to_workers", "_get_attack_state"},  # of LocalGrid and AttackedGrid
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files

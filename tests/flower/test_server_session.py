@@ -115,7 +115,7 @@ def test_a_pickled_strategy_names_only_public_classes_and_keeps_all_parts(name, 
     strategy = STRATEGIES[name](tmp_path)
     train(strategy, fault=FAULTS["reversed"], rounds=5)
     loaded = assert_pickle_is_whole(strategy)
-    assert loaded.rule == strategy.rule
+    assert get_run(loaded).rule == get_run(strategy).rule
     assert (loaded.f, loaded.operator, loaded.audit) == (strategy.f, strategy.operator, strategy.audit)
     assert (get_run(loaded).receiver.pool is None) == (name != "pool")
 
@@ -184,39 +184,34 @@ class StrictInSecondRound(Robust):
         return messages
 
 
-class WithClassAttribute(StrictInSecondRound):
-    f = 7
-
-
-@dataclasses.dataclass
-class WithField(StrictInSecondRound):
-    inner: FedAvg
-    aggregator: str
-    f: int = dataclasses.field(default=3)
-
-    def __post_init__(self):
-        super().__init__(self.inner, self.aggregator, f=self.f)
-
-
-class WithProperty(StrictInSecondRound):
-    @property
-    def f(self):
-        return self.tolerated
-
-    @f.setter
-    def f(self, f):
-        self.tolerated = f
-
-
-@pytest.mark.parametrize("subclass", [StrictInSecondRound, WithClassAttribute, WithField, WithProperty])
-def test_what_a_subclass_assigns_holds_for_one_round(subclass):
+def test_what_a_subclass_assigns_holds_for_one_round():
     inner = FedAvg(fraction_evaluate=0.0)
     inner.f = "its own"
-    strategy = subclass(inner, "trimmed_mean", f=1)
+    strategy = StrictInSecondRound(inner, "trimmed_mean", f=1)
     train(strategy, rounds=3)
     assert [audit.basis["f"] for audit in strategy.audit] == [1, 4, 1]
     assert [audit.operator for audit in strategy.audit] == [f"trimmed_mean(f={f})" for f in (1, 4, 1)]
     assert (strategy.f, inner.f) == (1, "its own")
+
+
+@dataclasses.dataclass
+class WithFields(Robust):
+    inner: FedAvg
+    f: int | None = None
+    operator: str = "auto"
+    rule: str = "its own"
+
+    def __post_init__(self):
+        super().__init__(self.inner, self.operator, f=self.f)
+
+
+def test_the_own_attributes_of_a_subclass_do_not_reach_the_receiver():
+    strategies = WithFields(FedAvg(fraction_evaluate=0.0)), protect()
+    for strategy in strategies:
+        train(strategy, fault=FAULTS["reversed"], rounds=4)
+    assert [audit.weights for audit in strategies[0].audit] == [audit.weights for audit in strategies[1].audit]
+    loaded = copy.deepcopy(strategies[0])
+    assert (loaded.f, loaded.operator, loaded.rule) == (None, "auto", "its own")
 
 
 def test_both_servers_warn_once_that_they_hardly_learn_from_a_node(caplog):

@@ -73,7 +73,7 @@ def test_another_aggregator_is_told_the_successor():
         byzflow.RobustServer("median", f=1).load_state_dict(read_servers("0.15.0")["validated_mean"]["state"])
 
 
-@pytest.mark.parametrize("version", ["0.6.0", "0.11.0"])
+@pytest.mark.parametrize("version", ["0.6.0", "0.11.0", "0.15.0"])
 def test_a_subclass_that_sets_its_own_state_is_converted(version, monkeypatch):
     class OwnServer(byzflow.RobustServer):
         def __setstate__(self, state):

@@ -18,6 +18,7 @@ from flwr.serverapp.strategy import Result, Strategy
 
 from byzflow.aggregation.tolerance import Tolerance
 from byzflow.errors import ByzflowError, NoPrivacy, SpecError
+from byzflow.operators import Operator
 from byzflow.registry.plugins import AUTO
 from byzflow_flower import legacy
 from byzflow_flower.arrays.parameters import to_record
@@ -250,13 +251,15 @@ class _TrialRobust(Robust):
     def _choose_private_aggregator(self, strategy: Strategy, aggregator: Any, has_f: bool) -> Any:
         return aggregator  # a trial has attackers and an f, so "auto" is the rule that withstands them
 
-    def _find_server_noise(self, strategy: Strategy, conflicts: Sequence[str]) -> privacy.ServerNoise | None:
+    def _find_server_noise(
+        self, strategy: Strategy, operator: Operator, conflicts: Sequence[str]
+    ) -> privacy.ServerNoise | None:
         noise = None
         with suppress(SpecError):
-            noise = super()._find_server_noise(strategy, conflicts)
+            noise = super()._find_server_noise(strategy, operator, conflicts)
         for wrapper in privacy.find_privacy_wrappers(strategy):
             if wrapper.noise_multiplier and (noise is None or wrapper is not noise.wrapper):  # Flower's log is off
-                warnings.warn(privacy.describe_false_guarantee(wrapper, self.operator), NoPrivacy, stacklevel=1)
+                warnings.warn(privacy.describe_false_guarantee(wrapper, operator), NoPrivacy, stacklevel=1)
         return noise
 
 

@@ -242,7 +242,7 @@ class ResumableRun(Strategy):
         if self._attacking_grid is not None and (attack_state := self._attacking_grid._get_attack_state()):
             state["attack"] = attack_state
         if self._folder.keeps_rounds:
-            state |= self._run.make_checkpoint_notes(self.strategy)
+            state |= self._run.make_checkpoint_notes()
         state |= self._settings.store()
         if self._noise is None:
             with self._save_failure.catch(CheckpointError):
@@ -263,7 +263,7 @@ class ResumableRun(Strategy):
 
 
 def _describe_options(robust: Robust, run: RobustRun) -> dict[str, Any]:
-    rule = robust.rule
+    rule = run.rule
     options: dict[str, Any] = {"aggregator": str(rule.aggregator), "f": rule.f, "fraction": rule.fraction}
     options |= {name: sorted(nodes) for name, nodes in run.get_node_options().items()}
     return options | {"examples_cap": robust.examples_cap, "server_loss": rule.has_validation}

@@ -213,8 +213,8 @@ class InnerStrategy:
         if result.audit.kept_model:  # the reason why the aggregation failed, or ""
             return self._get_unchanged_model(), None
         replies = result.replies
-        f = settings.f
-        array_f = choose_array_f(settings.operator, f, len(replies))
+        f = settings._run.f
+        array_f = choose_array_f(settings._run.operator, f, len(replies))
         if self._noise is None:
             self._model.match_returned_arrays(replies, array_f)
         sizes = self._participants.list_declared_sizes([reply.node_id for reply in replies])

@@ -9,9 +9,6 @@ import dataclasses
 from typing import Any
 
 from byzflow.aggregation.receiver import Receiver
-from byzflow.operators import Operator
-from byzflow.registry.policies import Policy
-from byzflow.upgrade.rules import upgrade_rule
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.internals import drop_array_caches
@@ -30,28 +27,24 @@ from byzflow_flower.robust.sizes import SIZES_BY_NAME, NodeSizes
 from byzflow_flower.robust.step import RoundAggregator, choose_host
 from byzflow_flower.robust.stragglers import Stragglers
 from byzflow_flower.robust.wrapping import is_older_api
-from byzflow_flower.upgrade import convert_packed_run
 
 Plain = dict[str, Any]
 SIZES = {"declared": NodeSizes, **SIZES_BY_NAME}
-PRIVATE_CLASSES: tuple[type, ...] = RobustRun, RoundSettings, type(DEFAULT_BUFFERS)
+PRIVATE_CLASSES: tuple[type, ...] = RobustRun, type(DEFAULT_BUFFERS)
 """Those of the attributes of a `Robust`."""
 
 
 def pack_part(part: object) -> tuple[str, Any]:
     if isinstance(part, RobustRun):
         return "run", pack_run(part)
-    if isinstance(part, RoundSettings):
-        return "rule", vars(part) | {"policy": vars(part.policy)}
     return "default buffers", None
 
 
 def unpack_part(kind: str, plain: Any) -> Any:
-    if kind == "run":
-        return unpack_run(plain if "arguments" in plain else convert_packed_run(plain))
-    if kind == "rule":
-        return _unpack_rule(plain)
-    return DEFAULT_BUFFERS
+    """Return the plain data of 0.14 and 0.15 as they are, for `byzflow_flower.upgrade`."""
+    if kind == "default buffers":
+        return DEFAULT_BUFFERS
+    return unpack_run(plain) if "arguments" in plain else plain
 
 
 def pack_run(run: RobustRun) -> Plain:
@@ -61,6 +54,7 @@ def pack_run(run: RobustRun) -> Plain:
     drop_array_caches([host.model.record, *requested])
     arguments = {
         "strategy": run.wrapped.strategy,
+        "rule": {field.name: getattr(run.rule, field.name) for field in dataclasses.fields(run.rule) if field.init},
         "is_plain_mean": run.wrapped.is_plain_mean,
         "strategy_metrics": run.wrapped.metrics,
         "function_metrics": run.wrapped.guard.mode,
@@ -87,7 +81,7 @@ def pack_run(run: RobustRun) -> Plain:
 
 def unpack_run(plain: Plain) -> RobustRun:
     state = plain["state"]
-    run = _build_run(plain["arguments"], state["receiver"]["operator"])
+    run = _build_run(plain["arguments"])
     for key, part in _get_parts(run).items():
         part.load_state_dict(state.get(key, {}))
     if "sent" in state:
@@ -117,8 +111,8 @@ def _get_parts(run: RobustRun) -> dict[str, Any]:
     return {key: part for key, part in parts.items() if part is not None}
 
 
-def _build_run(arguments: Plain, operator: Operator) -> RobustRun:
-    """Unlike the constructor of `Robust`, it checks nothing, logs nothing, and opens no file."""
+def _build_run(arguments: Plain) -> RobustRun:
+    """Unlike the constructor of `Robust`, it logs nothing, and opens no file."""
     strategy = arguments["strategy"]
     nodes = Participants(None if arguments["sizes"] is None else object.__new__(SIZES[arguments["sizes"]]))
     model = ServerModel(None)
@@ -129,8 +123,9 @@ def _build_run(arguments: Plain, operator: Operator) -> RobustRun:
     is_plain = arguments["is_plain_mean"]
     wrapped = InnerStrategy(strategy, model, nodes, noise, is_plain, arguments["strategy_metrics"], guard)
     loss = arguments["server_loss"] if arguments["client_loss"] is None else Validators(arguments["client_loss"])
-    receiver = Receiver(
-        operator,
+    rule = RoundSettings(**arguments["rule"])
+    receiver = Receiver.from_rule(
+        rule,
         host=choose_host(loss),
         server_loss=loss,
         max_validated=arguments["max_validated"],
@@ -143,18 +138,9 @@ def _build_run(arguments: Plain, operator: Operator) -> RobustRun:
         receiver.pool = unpack_pool(arguments["pool"], loss)
     reader = ReplyReader(arguments["differences"], strategy, arguments["fixes_buffers"])
     host = RoundAggregator(
-        receiver, model, nodes, noise, arguments["server_update"], wrapped.check_missing_votes, reader
+        rule, receiver, model, nodes, noise, arguments["server_update"], wrapped.check_missing_votes, reader
     )
     grace = None if arguments["grace"] is None else Grace(arguments["grace"])
     stragglers = Stragglers(arguments["hung_timeouts"])
     trail = AuditTrail(None, None, None)
     return RobustRun(nodes, host, wrapped, trail, arguments["checkpoint"], grace=grace, stragglers=stragglers)
-
-
-def _unpack_rule(plain: Plain) -> RoundSettings:
-    """Keep the stored policy, so that `Robust` sees a change."""
-    rule = object.__new__(RoundSettings)
-    plain = upgrade_rule(plain)
-    policy = {field.name: plain["policy"][field.name] for field in dataclasses.fields(Policy)}
-    vars(rule).update(plain, policy=Policy(**policy))
-    return rule

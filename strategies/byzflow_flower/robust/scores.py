@@ -27,10 +27,11 @@ def choose_score_f(settings: Robust, nodes: Participants, asked: int) -> int:
     Without a given f, a fifth of the members may, also with validation data: the largest minority would leave only the
     median. An evaluation may ask more clients than the training, and then holds more of them.
     """
-    rule = settings.rule
-    is_given = isinstance(rule.f, int) or (rule.f is None and not rule.chooses_f and settings.f > 0)
+    run = settings._run
+    rule = run.rule
+    is_given = isinstance(rule.f, int) or (rule.f is None and not rule.chooses_f and run.f > 0)
     if is_given:
-        f = max(settings.f, math.ceil(settings.f * asked / (nodes.max_sampled or asked)))
+        f = max(run.f, math.ceil(run.f * asked / (nodes.max_sampled or asked)))
     else:
         connected = max(len(nodes.connected), asked)
         malicious = rule.count_malicious(max(nodes.num_members, connected))  # those that left may all be honest

@@ -40,7 +40,7 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
     run.rounds = DEFAULT_NUM_ROUNDS if rounds is None else max(1, rounds)
     grid = call.get_argument("grid")
     if rounds is not None and grid is not None:
-        run.make_node_check(robust.rule).check_fixed_grid(Sampling(robust.strategy, "train", "nodes"), grid)
+        run.make_node_check().check_fixed_grid(Sampling(robust.strategy, "train", "nodes"), grid)
     prepare_loop = partial(_prepare_flower_loop, robust, run, knows_rounds=rounds is not None)
     earlier_rounds = len(run.trail.training)
     folder = None
@@ -67,7 +67,7 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
         if _needs_final_loss(run) and (len(run.trail.training) > earlier_rounds or run.trail.restored):
             _record_final_loss(run, result)
         if run.rounds > 1:  # an app that asks for single rounds decides itself when to give up
-            _raise_if_untrained(run, robust.f)
+            _raise_if_untrained(run, run.f)
         return result
 
 

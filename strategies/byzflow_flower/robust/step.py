@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
@@ -44,6 +43,7 @@ from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.parts import SERVER, aggregate_parts
 from byzflow_flower.robust.privacy import ServerNoise
 from byzflow_flower.robust.replies import NO_REPLY, Reply
+from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.update_loss import UpdateLoss, choose_array_f
 
@@ -83,6 +83,7 @@ class RoundAggregator(StoredPart):
     """
 
     STORED: ClassVar = {"usual_arrays": "_usual_arrays"}
+    rule: RoundSettings
     receiver: Receiver
     model: ServerModel
     participants: Participants
@@ -99,17 +100,6 @@ class RoundAggregator(StoredPart):
 
     def __post_init__(self) -> None:
         self.receiver.log.format_line = self._format_line
-
-    @contextmanager
-    def borrow_settings(self, settings: Robust) -> Iterator[None]:
-        """Let the receiver use `operator` and `f` of `Robust`, which a subclass may assign for one round."""
-        receiver = self.receiver
-        receiver.rule = settings.rule
-        receiver.operator = settings.operator
-        receiver.f = settings.f
-        yield
-        settings.operator = receiver.operator
-        settings.f = receiver.round_f
 
     def aggregate_replies(
         self, number: int, replies: list[Reply], rejected: list[Rejection], settings: Robust, is_first: bool
