@@ -50,6 +50,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
     "byzflow.config.build": {"_examples"},
     "byzflow.federation.processes.process_roles": {"_examples"},
+    "byzflow.federation.federation": {"_describe_resumed"},  # of Checkpoint
     "byzflow.federation.setup": {"_examples"},
     "byzflow.learning.readers.dispatch": {"_delta_log"},  # a folder of Delta Lake
     "byzflow.aggregation.attack_extras": {"_is_mirrored_on_updates", "_round_is_counter"},  # of Attack

@@ -21,7 +21,6 @@ from byzflow.peers.absences import Absences
 from byzflow.peers.mixer import MixOptions, Received, make_mixer
 from byzflow.peers.module_state import ModuleState, State
 from byzflow.peers.peer_log import PeerLog
-from byzflow.records.record import RoundRecord
 from byzflow.registry.plugins import installed
 from tests.federation.loop_peers import WAIT_S, are_equal, flatten_model, make_addresses, run_sites
 
@@ -239,7 +238,7 @@ def test_healthy_peers_get_the_models_of_screened_gossip():
 
 @pytest.mark.medium
 @pytest.mark.parametrize("sizes", [None, [1, 1, 2]])
-def test_a_finished_peer_is_not_missing(sizes, caplog):
+def test_only_the_verdicts_name_a_finished_peer(sizes, caplog):
     def run_site(peers, index):
         model = make_model()
         with GossipPeer(model, peers, index, timeout=WAIT_S, sizes=sizes) as peer:
@@ -248,16 +247,18 @@ def test_a_finished_peer_is_not_missing(sizes, caplog):
                 peer.mix()
 
     run_sites(run_site, 3)
-    assert list_warnings(caplog) == []
+    warnings = list_warnings(caplog)
+    assert [warning.startswith("Verdict") for warning in warnings] == [True, True]
+    assert all("missing: node 2: it had finished its training" in warning for warning in warnings)
 
 
 def test_a_first_round_without_a_finite_model_keeps_the_start():
     module = ModuleState(nn.Linear(2, 2))
     start = module.read()
     trained = dict.fromkeys(range(3), start._replace(parameters=start.parameters * math.nan))
-    state, report = make_mixer(MixOptions(sizes=[1, 1, 2]), 3).mix(module, Received(0, 0, start, trained, (), ()))
+    state, record = make_mixer(MixOptions(sizes=[1, 1, 2]), 3).mix(module, Received(0, 0, start, trained, (), ()))
     assert state is start
-    assert "NaN" in report["problem"]
+    assert "NaN" in record.problem
 
 
 class Peers:
@@ -282,9 +283,9 @@ class Peers:
             trained = {node: states[node]._replace(parameters=train(node, states[node].parameters)) for node in present}
             for node in present:
                 received = Received(node, self.round, states[node], trained, missing, ())
-                states[node], report = self.mixers[node].mix(self.module, received)
+                states[node], record = self.mixers[node].mix(self.module, received)
                 if node == 0:
-                    self.log.add_round(received, RoundRecord(self.round, 0.0, (), **report))
+                    self.log.add_round(received, record)
             for node in missing:
                 states[node] = states[0]
             self.round += 1
