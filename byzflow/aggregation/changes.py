@@ -77,23 +77,22 @@ class Track:
 
     @classmethod
     def load(cls, state: Mapping[str, Any], level: Level) -> Track:
-        return cls(**{field: state.get(key, 0) for field, key in _name_stored_keys(level.name).items()})
+        has_jump, rounds, last, usual_log, variance = _name_stored_keys(level.name)
+        read = state.get
+        return cls(read(has_jump, 0), read(rounds, 0), read(last, 0), read(usual_log, 0), read(variance, 0))
 
     def save(self, state: SenderState, level: Level) -> None:
-        for field, key in _name_stored_keys(level.name).items():
-            state[key] = getattr(self, field)
+        state.update(zip(_name_stored_keys(level.name), vars(self).values(), strict=True))
 
 
 @cache
-def _name_stored_keys(name: str) -> dict[str, str]:
+def _name_stored_keys(name: str) -> tuple[str, str, str, str, str]:
     """Return the key in checkpoints for each field of a `Track`."""
-    return {
-        "has_jump": f"has {name} jump",
-        "rounds": f"{name} rounds",
-        "last": f"last {name}",
-        "usual_log": f"usual log {name}",
-        "variance": f"{name} variance",
-    }
+    return f"has {name} jump", f"{name} rounds", f"last {name}", f"usual log {name}", f"{name} variance"
+
+
+def _name_jump(level: Level) -> str:
+    return _name_stored_keys(level.name)[0]
 
 
 def list_changes(state: Mapping[str, Any]) -> list[Evidence]:
@@ -101,14 +100,14 @@ def list_changes(state: Mapping[str, Any]) -> list[Evidence]:
     evidence = []
     if state.get("is stale"):
         evidence.append(Evidence(Source.STALE, EXTREME_STRENGTH))
-    if Track.load(state, LOSS).has_jump:
+    if state.get(_name_jump(LOSS)):
         evidence.append(Evidence(Source.LOSS_JUMP, JUMP_STRENGTH if state.get("has small loss") else STRONG))
     if state.get("changed rounds"):
         strength = min(state["cosine drop"] / STRONG_COSINE_DROP, STRONG)
         evidence.append(Evidence(Source.NEW_DIRECTION, strength, state["changed rounds"]))
-    if Track.load(state, NORM).has_jump:
+    if state.get(_name_jump(NORM)):
         evidence.append(Evidence(Source.NORM_JUMP, JUMP_STRENGTH))
-    if Track.load(state, CONCENTRATION).has_jump:
+    if state.get(_name_jump(CONCENTRATION)):
         evidence.append(Evidence(Source.CONCENTRATION_JUMP, JUMP_STRENGTH))
     return evidence
 
@@ -154,7 +153,7 @@ def find_repeats(states: Sequence[SenderState], models: Sequence[Floats], rows: 
 def track_loss(state: SenderState, loss: float, ratio: float, first_loss: float) -> None:
     """Update whether a sender's reported loss has jumped. `ratio` is relative to the median, and must be unusual."""
     if -math.inf < loss <= 0:
-        state[_name_stored_keys(LOSS.name)["has_jump"]] = False
+        state[_name_jump(LOSS)] = False
     elif 0 < loss < math.inf:
         state["has small loss"] = loss <= MIN_SHARE_OF_FIRST_LOSS * first_loss
         track_level(state, LOSS, loss, ratio)

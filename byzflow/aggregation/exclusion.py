@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -37,7 +36,7 @@ def list_exclusions(
         if all(node not in table for table in tables):
             continue
         for stage in stages:
-            reason = stage.explain_exclusion(_select_sender(stage, state, node))
+            reason = stage.explain_exclusion(_SenderView(stage, state, node))
             if reason:
                 exclusions[node] = _check_exclusion(stage, reason)
     return exclusions
@@ -71,7 +70,7 @@ def may_change_in_absence(operator: Operator) -> bool:
 
 def report_server_loss(operator: Operator, state: State) -> LossReport:
     stage = operator.parts[-1]
-    report = stage._report_server_loss(_select_sender(stage, state, None))
+    report = stage._report_server_loss(_SenderView(stage, state, None))
     return report._replace(warning=sanitize_line(report.warning)) if report.warning else report
 
 
@@ -79,16 +78,22 @@ def _explains_exclusions(stage: Operator) -> bool:
     return type(stage).explain_exclusion is not Operator.explain_exclusion and bool(get_sender_state(stage))
 
 
-def _select_sender(stage: Operator, state: State, node: Any) -> SimpleNamespace:
-    values = {}
-    for name, declaration in get_declared_state(type(stage)).items():
+class _SenderView:
+    """The declared state of a stage, with the entries of one sender. Most rules read only a few of its parts."""
+
+    def __init__(self, stage: Operator, state: State, node: Any) -> None:
+        self._source = get_declared_state(type(stage)), state, node
+
+    def __getattr__(self, name: str) -> Any:
+        declarations, state, node = object.__getattribute__(self, "_source")
+        if name not in declarations:
+            raise AttributeError(f"no state is declared as {name!r}")
+        declaration = declarations[name]
         if not declaration.is_by_sender:
-            values[name] = state.get(name, declaration.default)
-            continue
+            return state.get(name, declaration.default)
         entry = state.get(name, {}).get(node)
         vector = np.array([declaration.default]) if entry is None else entry.numpy(force=True)
-        values[name] = vector if declaration.is_vector else float(vector[0])
-    return SimpleNamespace(**values)
+        return vector if declaration.is_vector else float(vector[0])
 
 
 def _check_exclusion(stage: Operator, reason: Any) -> Exclusion:

@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 import numpy as np
 import torch
 
+from byzflow.aggregation.trusted_nodes import is_plain_mean
 from byzflow.common.attributes import StoredPart
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.engine.array_passes import Addresses, ModelLoss
@@ -55,8 +56,9 @@ def check_server_loss(
         if operator.needs_server_loss:
             raise SpecError(f"{operator} needs the loss of a model on the server's data: pass {option}={example}")
     elif not operator.needs_server_loss:
-        is_mean = [stage.name for stage in operator.parts] == ["mean"]
-        remedy = f"remove {option}, or use {rule!r} {'with f > 0' if is_mean else 'for the whole model'}"
+        remedy = (
+            f"remove {option}, or use {rule!r} {'with f > 0' if is_plain_mean(operator) else 'for the whole model'}"
+        )
         raise SpecError(f"{operator} does not use a loss of the server: {remedy}")
     elif isinstance(server_loss, str) and has_pool:
         return  # the name of a function on a remote worker
