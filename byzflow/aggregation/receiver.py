@@ -151,7 +151,11 @@ class Receiver:
         self._max_faulty = count_largest_minority(members) if is_judged else 0
 
     def run_round(self, updates: RoundUpdates) -> tuple[Step | None, RoundRecord]:
-        """Turn the updates into a step, and judge their senders. Without a step, the memory stays as it is."""
+        """Turn the updates into a step, and judge their senders. Without a step, the memory stays as it is.
+
+        Two paths of a `Federation` differ. Lock-step aggregates many peers in one call (`lockstep_batches`), and then
+        calls only `store_state` and `judge_nodes`. With a pool, `aggregate_on_pool` has the aggregate before this runs.
+        """
         self.raised_f = 0
         statistics = RunningStatistics(self, updates)
         try:
@@ -159,7 +163,8 @@ class Receiver:
         except (NotEnoughSenders, RowsError) as error:
             return None, self.skip_round(updates, error)
         self._undo_overshoot(result, updates.origin)
-        accepted = self._reject(updates, result.rejected)
+        _record_rejections(updates, result.rejected)
+        accepted = [row for row in range(len(updates.senders)) if row not in result.rejected]
         exclusions = self.store_state(result.state, updates.senders)
         observation = updates.observe(accepted) if self.needs_audit else None
         self.monitor.observe_round(self, result, updates.senders, exclusions, observation)
@@ -170,7 +175,7 @@ class Receiver:
 
     def skip_round(self, updates: RoundUpdates, error: Exception) -> RoundRecord:
         """Return the record of a round in which the model stays as it is."""
-        self._reject(updates, [row for row in range(len(updates.senders)) if updates.describe_fault(row)])
+        _record_rejections(updates, [row for row in range(len(updates.senders)) if updates.describe_fault(row)])
         return self._make_record(updates, None, (), updates.explain_failure(str(error)))
 
     def _aggregate(self, updates: RoundUpdates, statistics: RunningStatistics) -> Aggregation:
@@ -252,12 +257,6 @@ class Receiver:
             is_overshot = (-change > start) & (-change / stretch <= start)
             if is_overshot.any():
                 change /= stretch
-
-    def _reject(self, updates: RoundUpdates, rows: Collection[int]) -> list[int]:
-        """Reject these rows, which are not finite, and return the others."""
-        for row in rows:
-            updates.reject_row(row)
-        return [row for row in range(len(updates.senders)) if row not in rows]
 
     def store_state(self, state: Mapping[str, Any], senders: Sequence[Any]) -> dict[Any, Exclusion] | None:
         """Store the aggregator's next state, log the changes, and return the exclusions among these senders."""
@@ -420,6 +419,11 @@ class Receiver:
             self.operator, self.f = self.rule.choose_operator(self.f)
             if self.operator != state["operator"]:
                 self.log.write(INFO, describe_change(state["operator"], self.operator))
+
+
+def _record_rejections(updates: RoundUpdates, rows: Iterable[int]) -> None:
+    for row in rows:
+        updates.reject_row(row, updates.describe_fault(row) or updates.overflow_reason)
 
 
 def _estimate_model_norm(updates: RoundUpdates) -> float:

@@ -20,13 +20,19 @@ Result = TypeVar("Result")
 class RoundUpdates(ABC):
     """The well-formed updates of one round, one a row. The methods are the hooks in which the hosts differ.
 
+    `SentUpdates` and Flower's `_Replies` have named arrays: an update is `models[row]` minus `origin`, and a Flower
+    client may omit arrays. `VectorUpdates` has flat `vectors` instead, and the `_NeighbourModels` of `gossip_client`
+    private rows. A peer's rows are models, with its own first. The one view that all hosts share is the aggregator's,
+    so a step that reads each update belongs into the rule, or before it as a pre-aggregator.
+
     Attributes
     ----------
     senders, missing : the sender of each row, and those that were asked and have sent nothing.
     rejected : the reason for each malformed update. The host begins it, and the receiver adds to it.
-    models : the arrays that each sender has sent.
-    start : the model that the senders received; empty if it is unknown.
-    origin : the arrays of a sender that changes nothing; empty if those are zero.
+    models : the arrays that each sender has sent; empty for flat vectors and gossip rules.
+    start : the model that the senders received, or the estimate of `ModelOrigin` if whole models came without one.
+        It is empty for updates to an unknown model, for flat vectors and for gossip rules.
+    origin : the arrays of a sender that changes nothing, by that `start`; empty if those are zero.
     buffers : the arrays among which BatchNorm's statistics get a clipped mean; empty if they stay medians.
     buffer_f : the number of senders that must not decide a buffer.
     sizes : the positive weight of each sender; empty for equal weights.
@@ -47,6 +53,8 @@ class RoundUpdates(ABC):
     has_sizes = False
     member_sizes: Sequence[float] = ()
     examples: Sequence[float] = ()
+    overflow_reason = "its numbers are too large"
+    """For a finite update that the engine rejects."""
 
     @abstractmethod
     def aggregate(self, extras: dict[str, Any]) -> Aggregation:
@@ -60,8 +68,9 @@ class RoundUpdates(ABC):
         """Return where an update has NaN or Inf, or "" if it is finite."""
         return ""
 
-    def reject_row(self, row: int) -> None:
-        self.rejected[self.senders[row]] = self.describe_fault(row)
+    def reject_row(self, row: int, reason: str) -> None:
+        """Record why a row does not count. The row keeps its place."""
+        self.rejected[self.senders[row]] = reason
 
     def explain_failure(self, problem: str) -> str:
         """Return why the round has no result. `problem` is that of the aggregator."""

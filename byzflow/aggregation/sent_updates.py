@@ -181,12 +181,12 @@ class SentUpdates(RoundUpdates):
             return _build_container(packed["kind"], arrays)
         return self.restore_form({name: _convert_array(arrays[name], model) for name, model in self.models[0].items()})
 
-    def reject_row(self, row: int) -> None:
-        self.reject(self.senders[row], self.describe_fault(row))
+    def reject_row(self, row: int, reason: str) -> None:
+        self.reject(self.senders[row], reason)
 
     def reject(self, node: Any, reason: str) -> None:
         self.accepted.pop(node, None)
-        self.rejected[node] = sanitize_line(reason or "its numbers are too large", MAX_REASON_CHARS)
+        self.rejected[node] = sanitize_line(reason, MAX_REASON_CHARS)
 
     def explain_failure(self, problem: str) -> str:
         if self.accepted:

@@ -91,6 +91,7 @@ class VectorUpdates(RoundUpdates):
 
     result: Aggregation | None = None
     """Set if a pool has computed it."""
+    overflow_reason = NOT_FINITE  # reports count it as a divergence
     is_monitored = False
     examples_by_node: Mapping[NodeId, float] = {}
     """For the monitor."""
@@ -172,9 +173,6 @@ class VectorUpdates(RoundUpdates):
 
     def describe_fault(self, row: int) -> str:
         return "" if is_finite(self.vectors[self.senders[row]]) else NOT_FINITE
-
-    def reject_row(self, row: int) -> None:
-        self.rejected[self.senders[row]] = NOT_FINITE  # also if only its norm overflows
 
     def list_weights(self, record: RoundRecord) -> dict[NodeId, float]:
         """Return the weights of a round, with 0 for each vector that was not finite."""

@@ -1,4 +1,4 @@
-"""The rule of "auto" at a server without validation data. The manual's page "Method" defines its steps."""
+"""The usual rule of "auto" at a server without validation data. The manual's page "Method" defines its steps."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class AdaptiveMean(AdaptiveState, ServerRule):
         neutral_votes: int = 0,
         are_partial: bool = False,
     ) -> ClippedSum:
-        """Return the sum."""
+        """Run the steps, and return the weighted sum of the clipped updates, which the engine computes."""
         last_f = state.raised_f or 0
         state.raised_f = state.latest_stretch = None
         if are_partial:  # the shared arrays of the last round have shown its f

@@ -1,4 +1,7 @@
-"""The rule of "auto" at a server whose f is fixed. The manual's page "Method" defines its steps."""
+"""The rule of "auto" where no round may raise f: with privacy noise, per layer, or behind a stage that mixes updates.
+
+A server's usual rule is `adaptive_mean`. The manual's page "Method" defines the steps of both.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +81,7 @@ class ScreenedMean(ServerRule):
         trusted: Tensor | None = None,
         are_partial: bool = False,
     ) -> ClippedSum:
-        """Return the sum."""
+        """Run the steps, and return the weighted sum of the clipped updates, which the engine computes."""
         if are_partial:
             return average_own_arrays(self, arrays, sample_weights, declared_sizes, trusted, state)
         updates = Updates(self, arrays, sample_weights, declared_sizes, absent_size, trusted)

@@ -20,7 +20,7 @@ from byzflow_aggregators.clamped_mean import compute_shares
 
 
 class ServerState(OwnerState, DriftState):
-    """The state of steps 1, 2 and 6, which all rules have, so that a resumed run may switch among them.
+    """The state of `clip`, `directions` and `drift`. All rules have it, so that a resumed run may switch among them.
 
     A step declares its state in a class. In `weights`, the argument `state` has the values of those declarations. In
     `explain_exclusion`, it has those of one sender.

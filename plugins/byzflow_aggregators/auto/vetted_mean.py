@@ -153,7 +153,7 @@ class VettedMean(VettedState, ServerRule):
             return clipping.make_sum(updates.compute_weights(np.ones(updates.n)))
 
         validation = Validation(updates, clipping.scales, clipping.limits, server_loss, map_losses)
-        count = min(max_validated, MAX_MEASURED - 1 if self.stretch else MAX_MEASURED)  # step 8 takes one call
+        count = min(max_validated, MAX_MEASURED - 1 if self.stretch else MAX_MEASURED)  # the stretch takes one call
         harms = measure_effects(validation, directions, count, self.min_progress, self.early_allowance, state)  # 3
         record_evidence(harms, state)
         excluded = exclude_clients(updates.f, directions, harms.rises, state)  # 4

@@ -253,9 +253,9 @@ class _Replies(RoundUpdates):
     def describe_fault(self, row: int) -> str:
         return self._model.origin.describe_non_finite_update(self.models[row])
 
-    def reject_row(self, row: int) -> None:
-        super().reject_row(row)
-        self.faulty[row] = Rejection(self.senders[row], self.rejected[self.senders[row]])
+    def reject_row(self, row: int, reason: str) -> None:
+        super().reject_row(row, reason)
+        self.faulty[row] = Rejection(self.senders[row], reason)
 
     def find_sizes(self, replies: Sequence[Reply]) -> dict[int, float]:
         """Return each node's number of examples: its capped claim, or its declared size; else {}."""

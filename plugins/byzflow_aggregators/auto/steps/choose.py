@@ -1,4 +1,4 @@
-"""Step 7: choose between the usual mean and one that reacts to this round alone."""
+"""Choose between the usual mean and one that reacts to this round alone."""
 
 from __future__ import annotations
 

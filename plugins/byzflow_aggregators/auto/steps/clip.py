@@ -1,4 +1,4 @@
-"""Step 1: clip each array."""
+"""Clip each array."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Step 2: compare directions, and flag the senders that keep opposing the others. Peers share the scores.
+"""Compare directions, and flag the senders that keep opposing the others. Peers share the scores.
 
 A sender's *agreement* is the mean cosine between its updates and those of the others. Different data lower it to
 about 0. Wrong labels and reversed updates make it negative: the others keep undoing what this sender does. So the

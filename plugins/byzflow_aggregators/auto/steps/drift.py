@@ -1,4 +1,4 @@
-"""Step 6: damp updates that follow the drift. Peers share its factors.
+"""Damp updates that follow the drift. Peers share its factors.
 
 The drift is a fading sum of the earlier results. Honest clients want less of it as they learn, whatever their data. A
 steady attacker becomes the drift, and keeps asking for more. One that knows the test evades it.
@@ -34,7 +34,7 @@ class DriftState(DirectionState):
 
 
 def sample_drift(updates: Updates, clipping: Clipping, directions: Directions, state: DriftState) -> Floats | None:
-    """Return the clipped updates on the coordinates of the drift, usually those of step 2; None if nothing is tested.
+    """Return the clipped updates on the coordinates of the drift, usually those of the directions; None without a test.
 
     They stay while an array is missing or clipped to zero. Only an array that moves for the first time changes them,
     and the drift then begins anew.

@@ -1,4 +1,4 @@
-"""Step 3: measure each update's effect on the validation loss, and add it to its client's harm score."""
+"""Measure each update's effect on the validation loss, and add it to its client's harm score."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Step 4: exclude the clients that keep raising the loss, or oppose the others without lowering it."""
+"""Exclude the clients that keep raising the loss, or oppose the others without lowering it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Decision(IntEnum):
 
 class ExclusionState(EffectState, DirectionState):
     has_opposed_harm: Floats = sender_state()  # 0 or 1
-    decision: Floats = sender_state(Decision.INCLUDED)  # step 7 has the last word
+    decision: Floats = sender_state(Decision.INCLUDED)  # the step `choose` has the last word
 
 
 class Excluded(NamedTuple):

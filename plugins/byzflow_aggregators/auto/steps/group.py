@@ -1,4 +1,4 @@
-"""Step 5: leave out a group that deviates in one direction and does not help, as under Min-Max, ALIE or PoisonedFL."""
+"""Leave out a group that deviates in one direction and does not help, as under Min-Max, ALIE or PoisonedFL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Without validation data: damp the outliers. That limits attackers which stay below the threshold of step 2."""
+"""Without validation data: damp the outliers. That limits attackers which the step `directions` does not flag."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Step 8: stretch the step, which restores the length that clipping and missing replies have removed."""
+"""Stretch the step, which restores the length that clipping and missing replies have removed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The validation losses of one round, for the means that steps 3, 7 and 8 try."""
+"""The validation losses of one round, for the means that the steps `effects`, `choose` and `stretch` try."""
 
 from __future__ import annotations
 
