@@ -7,6 +7,7 @@ the validation loss. The strategies take turns. The test of the loss ends within
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import math
 import time
@@ -178,9 +179,11 @@ def measure_round(case: Case) -> dict[str, Any]:
     rounds = zip(*(time_rounds(strategy, case) for strategy in strategies), strict=True)
     for _ in range(WARMUP_ROUNDS):
         next(rounds)
+    gc.freeze()  # or the strategy whose turn it is pays for a collection that scans all imported modules
     loss.seconds = 0.0
     loss.calls = 0
     fedavg, auto, validated = np.mean(list(rounds), axis=0)
+    gc.unfreeze()
     return {
         "model": case.name,
         "parameters": sum(map(math.prod, case.shapes.values())),

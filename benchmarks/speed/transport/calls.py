@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import multiprocessing
 import os
 import statistics
@@ -113,6 +114,8 @@ async def measure(rounds: int) -> dict[tuple[str, str], list[tuple[float, float]
     async with AsyncExitStack() as stack:
         libraries = {name: await stack.enter_async_context(start()) for name, start in STARTERS.items()}
         pids = {name: (await library.run_task(os.getpid),) for name, library in libraries.items()}
+        gc.freeze()  # or the library whose turn it is pays for a collection that scans all imported modules
+        stack.callback(gc.unfreeze)
         for _ in range(rounds):
             for case, (run, count) in CASES.items():
                 for name, library in libraries.items():
