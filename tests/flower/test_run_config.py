@@ -12,6 +12,7 @@ import byzflow
 from byzflow.errors import ByzflowError, FederationError, SpecError
 from byzflow_flower import AttackedGrid, Robust
 from byzflow_flower.robust.round_settings import RoundSettings
+from byzflow_flower.robust.strategy import get_run
 from tests.flower.federation import make_client, make_grid, make_reply, make_target_model, run_strategy
 
 
@@ -52,9 +53,9 @@ def test_without_an_aggregator_it_is_the_default() -> None:
 def test_a_fraction_means_auto_unless_f_is_a_number() -> None:
     config = {"aggregator": "krum", "fraction": 0.3}
     for run_config in (config, config | {"f": "auto"}):
-        assert Robust.from_run_config(FedAvg(), run_config).rule == RoundSettings("krum", "auto", 0.3)
+        assert get_run(Robust.from_run_config(FedAvg(), run_config)).rule == RoundSettings("krum", "auto", 0.3)
     assert Robust.from_run_config(FedAvg(), config | {"f": 1}).f == 1
-    assert Robust(FedAvg(), f="auto").rule.fraction == 0.2
+    assert get_run(Robust(FedAvg(), f="auto")).rule.fraction == 0.2
 
 
 @pytest.mark.sweep(quick=13)

@@ -8,6 +8,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from byzflow.errors import SpecError
 from byzflow_flower import Robust
+from byzflow_flower.robust.strategy import get_run
 from tests.released.releases import FOLDER, import_program
 
 
@@ -56,4 +57,5 @@ def test_a_bare_key_without_a_stored_run_saves_nothing_and_warns(app, value, cap
 def test_the_removed_key_of_the_fraction_is_refused_unless_a_fraction_is_set():
     with pytest.raises(SpecError, match="rename byzantine-fraction to robust-fraction"):
         Robust.from_run_config(FedAvg(), {"byzantine-fraction": 0.4})
-    assert Robust.from_run_config(FedAvg(), {"byzantine-fraction": 0.4, "fraction": 0.3}).rule.fraction == 0.3
+    strategy = Robust.from_run_config(FedAvg(), {"byzantine-fraction": 0.4, "fraction": 0.3})
+    assert get_run(strategy).rule.fraction == 0.3
