@@ -17,14 +17,13 @@ from statistics import fmean
 from typing import Any
 
 import numpy as np
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg, Strategy
 from numpy.typing import NDArray
 
 from byzflow.benchmark.tables import format_table
 from byzflow_flower import LocalGrid, Robust
-from byzflow_flower.arrays.npy import encode_array
 from byzflow_flower.cli.runs import silence_flower_log, use_one_thread
 
 Shapes = dict[str, tuple[int, ...]]
@@ -119,13 +118,13 @@ class Clients:
                 model[name] = np.ones(shape, np.float32)
             else:
                 model[name] = self._draw_noise(shape) / STEP
-        return ArrayRecord({name: encode_array(values) for name, values in model.items()})
+        return ArrayRecord({name: Array(values) for name, values in model.items()})
 
     def train_round(self, model: ArrayRecord) -> list[ArrayRecord]:
         trained = [ArrayRecord() for _ in range(self._case.clients)]
         for name, array in model.items():
             for record, values in zip(trained, self._train_array(name, array.numpy()), strict=True):
-                record[name] = encode_array(values)
+                record[name] = Array(values)
         return trained
 
     def _train_array(self, name: str, sent: NDArray[Any]) -> Iterator[NDArray[Any]]:
