@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord
 
-from byzflow_flower.arrays.npy import BadArray, encode_array, read_array
+from byzflow_flower.arrays.npy import MIN_MAPPED_BYTES, BadArray, encode_array, read_array
 from byzflow_flower.arrays.records import copy_arrays
 
 
@@ -138,3 +138,10 @@ def test_an_array_without_its_constructor_is_one_of_flower() -> None:
         assert (array, array.object_id) == (record["w"], record["w"].object_id)
         array.data = Array(values + 1).data
         assert array.object_id != record["w"].object_id
+
+
+@pytest.mark.parametrize("surplus", [-1, 0])
+@pytest.mark.parametrize("order", ["C", "F"])
+def test_a_large_array_has_the_bytes_of_flower(surplus: int, order: str) -> None:
+    values = np.arange(MIN_MAPPED_BYTES // 4 + 2 * surplus, dtype=np.int32).reshape(2, -1)
+    assert encode_array(np.asarray(values, order=order)) == Array(values)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import io
 import math
+import mmap
 import re
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -22,6 +23,8 @@ from byzflow_flower.arrays.records import make_array
 
 MAGIC = b"\x93NUMPY"
 MAX_HEADER_BYTES = 10_000  # numpy's own limit
+TEXT_STARTS = {1: 10, 2: 12}  # in a header, by the version of the format
+MIN_MAPPED_BYTES = 32 << 20  # glibc maps fresh pages for each such block, and reuses smaller ones
 
 # The header that np.save writes. All others, such as structured types, are rejected without being evaluated.
 HEADER_PATTERN = re.compile(
@@ -47,28 +50,35 @@ def read_array(array: Array, shape: tuple[int, ...], dtype: np.dtype[Any]) -> ND
     """
     if array.stype != "numpy.ndarray":
         raise BadArray(f"is serialised as {array.stype[:40]!r}, not as numpy.ndarray")
-    start, header = _read_header(array.data)
-    is_native = header.dtype == _make_native(dtype)
-    is_convertible = is_native or (_is_float(header.dtype) and _is_float(dtype))
-    if not is_convertible and _make_native(header.dtype) != _make_native(dtype):
-        raise BadArray(f"is {header.dtype}, {dtype} was sent")
-    if header.shape != shape:
-        raise BadArray(f"has shape {str(header.shape)[:60]}, {shape} was sent")
-    needed = math.prod(shape) * header.dtype.itemsize
-    if len(array.data) - start != needed:
-        raise BadArray(f"holds {len(array.data) - start} bytes, its shape needs {needed}")
+    text = _cut_header(array.data)
+    header, needed, is_native = _match_header(text, shape, dtype)
+    if len(array.data) - len(text) != needed:
+        raise BadArray(f"holds {len(array.data) - len(text)} bytes, its shape needs {needed}")
     if not needed:
         return np.empty(shape, dtype)
-    values = np.ndarray(shape, header.dtype, array.data, start, order="F" if header.fortran else "C")
+    values = np.ndarray(shape, header.dtype, array.data, len(text), None, "F" if header.fortran else "C")
     if is_native:
         return values
     with np.errstate(over="ignore"):  # a peer's values are checked elsewhere, without warnings
         return values.astype(dtype)
 
 
+@lru_cache(maxsize=256)  # each client sends the same headers
+def _match_header(text: bytes, shape: tuple[int, ...], dtype: np.dtype[Any]) -> tuple[_Header, int, bool]:
+    """Return the fields of a header that fits, the bytes that must follow it, and whether they need no conversion."""
+    header = _parse_header(text)
+    is_native = header.dtype == _make_native(dtype)
+    is_convertible = is_native or (_is_float(header.dtype) and _is_float(dtype))
+    if not is_convertible and _make_native(header.dtype) != _make_native(dtype):
+        raise BadArray(f"is {header.dtype}, {dtype} was sent")
+    if header.shape != shape:
+        raise BadArray(f"has shape {str(header.shape)[:60]}, {shape} was sent")
+    return header, math.prod(shape) * header.dtype.itemsize, is_native
+
+
 def read_numeric(array: Array) -> NDArray[Any]:
     """Return an array of numbers with the shape and dtype in its header. Raises BadArray as `read_array` does."""
-    _, header = _read_header(array.data)
+    header = _parse_header(_cut_header(array.data))
     if header.dtype.kind not in "fiu" or header.dtype.itemsize > 8 or len(header.shape) > 32 or 0 in header.shape:
         raise BadArray("holds no real numbers")
     return read_array(array, header.shape, header.dtype)
@@ -76,7 +86,7 @@ def read_numeric(array: Array) -> NDArray[Any]:
 
 def read_dtype(array: Array) -> np.dtype[Any]:
     """Return the dtype in the header. Raises BadArray."""
-    return _read_header(array.data)[1].dtype
+    return _parse_header(_cut_header(array.data)).dtype
 
 
 def read_converted(array: Array, shape: tuple[int, ...], dtype: np.dtype[Any]) -> NDArray[Any]:
@@ -103,6 +113,10 @@ def _is_float(dtype: np.dtype[Any]) -> bool:
 def encode_array(values: NDArray[Any]) -> Array:
     """Return the array as Flower sends it. The numbers are copied once; np.save and a buffer copy them twice."""
     values = np.asarray(values, order="C")
+    if values.nbytes >= MIN_MAPPED_BYTES:
+        array, address = allocate_array(values)
+        ctypes.memmove(address, values.ctypes.data, values.nbytes)
+        return array
     name, header = _encode_header(values.dtype, values.shape)
     return make_array(name, values.shape, "numpy.ndarray", b"".join((header, values.data)))
 
@@ -112,6 +126,10 @@ def allocate_array(like: NDArray[Any]) -> tuple[Array, int]:
     name, header = _encode_header(like.dtype, like.shape)
     data = _allocate_bytes(None, len(header) + like.nbytes)
     address = np.frombuffer(data, np.uint8).ctypes.data
+    if len(data) >= MIN_MAPPED_BYTES and hasattr(mmap, "MADV_HUGEPAGE"):
+        # As NumPy does for its own arrays. Faults of small pages take four times as long as the copy.
+        first_page = ctypes.c_void_p(address + -address % mmap.PAGESIZE)
+        ctypes.CDLL(None).madvise(first_page, ctypes.c_size_t(len(data) - mmap.PAGESIZE), mmap.MADV_HUGEPAGE)
     ctypes.memmove(address, header, len(header))
     return make_array(name, like.shape, "numpy.ndarray", data), address + len(header)
 
@@ -130,20 +148,20 @@ class _Header(NamedTuple):
     fortran: bool
 
 
-def _read_header(data: bytes) -> tuple[int, _Header]:
-    """Return the position of the first number, and the fields of the header."""
-    if not isinstance(data, bytes) or data[: len(MAGIC)] != MAGIC or len(data) < 10 or data[6] not in (1, 2):
+def _cut_header(data: bytes) -> bytes:
+    """Return all bytes before the first number."""
+    if not isinstance(data, bytes) or not data.startswith(MAGIC) or len(data) < 10 or data[6] not in TEXT_STARTS:
         raise BadArray("is not a .npy file")
-    width = 2 if data[6] == 1 else 4
-    start = 8 + width + int.from_bytes(data[8 : 8 + width], "little")
-    if start > min(len(data), MAX_HEADER_BYTES):
+    text_start = TEXT_STARTS[data[6]]
+    end = text_start + int.from_bytes(data[8:text_start], "little")
+    if end > len(data) or end > MAX_HEADER_BYTES:
         raise BadArray("is cut off inside its header")
-    return start, _parse_header(data[8 + width : start])
+    return data[:end]
 
 
 @lru_cache(maxsize=256)  # most arrays share a few headers
 def _parse_header(text: bytes) -> _Header:
-    header = HEADER_PATTERN.fullmatch(text)
+    header = HEADER_PATTERN.fullmatch(text, TEXT_STARTS[text[6]])
     if header is None:
         raise BadArray("has a header that np.save does not write")
     shape = tuple(int(size) for size in header["shape"].decode().split(",") if size.strip())
