@@ -118,6 +118,7 @@ class ArrayPasses:
 
     def __init__(self, rows: AnyRows) -> None:
         self._rows = rows
+        self._picked: tuple[object, Floats] | None = None
         self.n = rows.n
         self.sizes = np.array([leaf.numel for leaf in rows.layout.leaves], np.int64)
         self._library = kernels.load_library() if rows.layout.device == CPU else None
@@ -138,6 +139,13 @@ class ArrayPasses:
     def pick_values(self, arrays: Indices, positions: Indices) -> Floats:
         """Return k coordinates of each update, (n, k). Each is given by an array's index and a flat position in it."""
         arrays, positions = np.broadcast_arrays(np.asarray(arrays, np.int64), np.asarray(positions, np.int64))
+        places = arrays.shape, arrays.tobytes(), positions.tobytes()
+        picked = self._picked
+        if picked is None or picked[0] != places:  # each value is a cache miss, and steps share a sample
+            picked = self._picked = places, self._read_values(arrays, positions)
+        return picked[1].copy()
+
+    def _read_values(self, arrays: Indices, positions: Indices) -> Floats:
         is_array = arrays.ndim == 1 and ((arrays >= 0) & (arrays < len(self.sizes))).all()
         if not is_array or not ((positions >= 0) & (positions < self.sizes[arrays])).all():
             raise ContractError("pick_values needs k indices of arrays, and k positions from 0 to below their sizes")

@@ -287,3 +287,10 @@ def test_an_update_with_a_thousandth_of_the_median_norm_has_no_direction(norm, i
     values = norms * [-1, 1, 1]
     scores = monitored_mean._score_updates(np.outer(values, values), norms, np.ones(3, bool), f=1)
     assert (scores[1, 0] > 0) == is_opposed
+
+
+def test_a_step_that_changes_its_sample_leaves_that_of_the_next_step():
+    arrays = ArrayPasses(Rows.of(USUAL))
+    arrays.pick_values(0, np.array([0, 1]))[:] = -1
+    assert np.array_equal(arrays.pick_values(0, np.array([0, 1])), USUAL[:, [0, 1]])
+    assert np.array_equal(arrays.pick_values(0, np.array([0, 2])), USUAL[:, [0, 2]])
