@@ -19,7 +19,7 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from benchmarks.accuracy.validation import GROUP_CLASSES, MOMENTUM, SAMPLING, SMALL, draw_tasks
+from benchmarks.accuracy.validation import GROUP_CLASSES, MOMENTUM, SAMPLING, draw_tasks
 from byzflow.benchmark.drawn import runner
 from byzflow.benchmark.drawn.attackers import Attacker
 from byzflow.benchmark.drawn.cases import MIDWAY, NO_ATTACK, ORACLE, PUBLISHED_ATTACKS
@@ -30,6 +30,7 @@ from byzflow.benchmark.tables import format_table
 from byzflow_aggregators.auto.steps.drift import DRIFT_DECAY
 
 Rows = Iterator[tuple[str, dict[str, float]]]
+SMALL_TASKS = [*range(10), *range(12, 24), 25, *range(10000, 10012)]
 LORA = 31
 RULES = {"auto": "auto", "without the test": "screened_mean(readmission=0.5)"}
 BASELINES = {rule: rule for rule in ("mean", "trimmed_mean", "nnm | trimmed_mean", "dnc")}
@@ -82,7 +83,7 @@ def measure_late_attacks(seed: int) -> Rows:
 
 
 def measure_healthy_runs(seed: int) -> Rows:
-    for task in draw_tasks(seed, 1, [*SMALL, LORA]):
+    for task in draw_tasks(seed, 1, [*SMALL_TASKS, LORA]):
         scores = {}
         for name, rule in RULES.items():
             figures = run_cell(task, rule, NO_ATTACK)

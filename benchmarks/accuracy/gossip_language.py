@@ -25,7 +25,6 @@ from statistics import median
 from typing import Any
 
 import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from byzflow import AttackedPeer, GossipPeer, make_verdict
 from byzflow.transport.keys import Keys
@@ -45,6 +44,8 @@ FORK = multiprocessing.get_context("fork")
 
 
 def load_batches() -> torch.Tensor:
+    from transformers import AutoTokenizer
+
     text = "\n".join(topics[name] for name in sorted(topics))
     tokens = torch.tensor(AutoTokenizer.from_pretrained(MODEL)(" ".join(text.split()), verbose=False)["input_ids"])
     rows = tokens.unfold(0, BATCH_SHAPE[1], BATCH_SHAPE[1])
@@ -80,6 +81,8 @@ def describe_result(peer: GossipPeer, model: Any, audit: Path) -> dict[str, Any]
 
 
 def train_peers(hosts: list[Host], folder: Path, compression: str | None) -> None:
+    from transformers import AutoModelForCausalLM
+
     model = AutoModelForCausalLM.from_pretrained(MODEL).eval()  # without dropout, so that two runs can be compared
     batches = load_batches()
     print(json.dumps({"first loss": measure_loss(model, batches)}), flush=True)
