@@ -116,9 +116,10 @@ class ArrayPasses:
         the norm 0, and are left out of sums.
     """
 
+    _picked: tuple[object, Floats] | None = None  # the last places of `pick_values`, and their values
+
     def __init__(self, rows: AnyRows) -> None:
         self._rows = rows
-        self._picked: tuple[object, Floats] | None = None
         self.n = rows.n
         self.sizes = np.array([leaf.numel for leaf in rows.layout.leaves], np.int64)
         self._library = kernels.load_library() if rows.layout.device == CPU else None
