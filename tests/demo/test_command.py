@@ -15,6 +15,7 @@ from byzflow_flower.cli.demo import command
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
 from byzflow_flower.cli.verdict import describe_default
 from byzflow_flower.digits.settings import VALIDATED, Settings
+from byzflow_flower.robust.strategy import get_run
 from tests.docs.pages import ROOT, find_code_blocks
 from tests.preloaded import preloaded_python
 
@@ -53,9 +54,9 @@ def test_one_row_as_a_table(tmp_path: Path) -> None:
 
 def test_the_demo_omits_f_with_validation_but_the_app_keeps_its_own() -> None:
     settings = Plan(("ipm",), (VALIDATED,), 2, 1, 10, 0).make_settings("ipm", VALIDATED)
-    assert settings.make_strategy().rule.tolerates_minority
+    assert get_run(settings.make_strategy()).rule.tolerates_minority
     assert Settings.from_run_config(settings.run_config()).malicious == 2
-    assert Settings.from_run_config({"aggregator": VALIDATED, "f": 2}).make_strategy().rule.f == 2
+    assert get_run(Settings.from_run_config({"aggregator": VALIDATED, "f": 2}).make_strategy()).rule.f == 2
 
 
 @pytest.mark.slow

@@ -48,7 +48,7 @@ def test_an_exclusion_needs_two_trained_models_against_one(factors, excluded):
         models = [start.parameters + 0.01 * factor * (1 + torch.randn(200)) for factor in factors]
         trained = {node: start._replace(parameters=model) for node, model in enumerate(models)}
         start, report = mixer.mix(module, Received(0, round, start, trained, tuple(range(len(factors), 3)), ()))
-    assert list(report["excluded"]) == excluded
+    assert list(report.excluded) == excluded
 
 
 def list_excluded(rule, make_updates, rounds):
@@ -60,7 +60,7 @@ def list_excluded(rule, make_updates, rounds):
     for round in range(rounds):
         models = [start._replace(parameters=start.parameters + 0.01 * update) for update in make_updates(round)]
         start, report = mixer.mix(module, Received(0, round, start, dict(enumerate(models)), (), ()))
-        excluded.append(list(report["excluded"]))
+        excluded.append(list(report.excluded))
     return excluded
 
 

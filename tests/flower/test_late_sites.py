@@ -2,7 +2,6 @@
 
 import copy
 import math
-import pickle
 import re
 import sqlite3
 from contextlib import closing
@@ -13,7 +12,7 @@ from flwr.server.strategy import FedAvg as OlderFedAvg
 from flwr.serverapp.strategy import FedAvg
 
 from benchmarks.accuracy.clock_grid import ClockGrid
-from byzflow import make_verdict
+from byzflow import make_verdict, upgrade
 from byzflow.errors import ArgumentError, SpecError
 from byzflow_flower import Robust, legacy
 from tests.flower.logs import list_warnings
@@ -171,7 +170,8 @@ def test_a_grid_that_is_bound_to_its_thread_still_works(grace, caplog):
 
 @pytest.mark.parametrize("version", ["0.12.0", "0.13.0"])
 def test_a_stored_strategy_has_the_default(version):
-    stored = pickle.loads((Path(__file__).parents[1] / f"data/inputs/saved_servers/{version}.pickle").read_bytes())
+    with (Path(__file__).parents[1] / f"data/inputs/saved_servers/{version}.pickle").open("rb") as file:
+        stored = upgrade.load(file)
     grid = make_clock_grid({10: math.inf})
     run_on_clock(stored["robust"], grid, 3)
     assert grid.now // TIMEOUT_S == 2
