@@ -70,7 +70,6 @@ def convert_receiver(parts: Mapping[str, State], auto_rule: str) -> State:
 def convert_server(server: Any, state: State) -> State:
     """Up to 0.15, a `RobustServer` had a `_runner`, and kept most arguments itself."""
     from byzflow.aggregation.state import unpack_tables
-    from byzflow.verdicts.rounds import MIN_WINDOW_ROUNDS
 
     if "_runner" not in state:
         return state
@@ -90,7 +89,6 @@ def convert_server(server: Any, state: State) -> State:
         rule = _read_pickled_rule(old)
         rounds = list(map(vars, old["_rounds"].rounds))
     session = parts["session"]
-    journal = parts["journal"]
     arguments = {
         "aggregator": rule["aggregator"],
         "f": rule["f"],
@@ -101,14 +99,8 @@ def convert_server(server: Any, state: State) -> State:
         "audit_file": old["_file"],
         "max_validated": session.get("max_validated"),
     }
-    log = {
-        "rounds": rounds,
-        "named": journal.get("named", ()),
-        "failures": journal.get("failures", ()),
-        "next_check": journal.get("next_check", MIN_WINDOW_ROUNDS),
-        "problems": parts["repeats"]["counts"].get("problem", 0),
-        "file_size": old.get("_file_size"),
-    }
+    problems = parts["repeats"]["counts"].get("problem", 0)
+    log = parts["journal"] | {"rounds": rounds, "problems": problems, "file_size": old.get("_file_size")}
     receiver = convert_receiver(parts, rule["policy"]["rule"])
     stored = {"aggregator": strip_names(old), "receiver": receiver, "log": log, "pool": session.get("pool")}
     return state | {"_session": server._rebuild_session(arguments, stored)}

@@ -8,8 +8,9 @@ from datetime import UTC, datetime
 from functools import cached_property
 from logging import getLogger
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
+from byzflow.common.attributes import StoredPart
 from byzflow.errors import sanitize_line
 from byzflow.records.record import RoundRecord
 from byzflow.records.tables import share_tables
@@ -23,9 +24,10 @@ from byzflow.verdicts.verdict import Verdict, judge_rounds
 log = getLogger("byzflow")
 
 
-class LoggedFindings:
+class LoggedFindings(StoredPart):
     """What the log of a run has said, so that each finding stands there once."""
 
+    STORED: ClassVar = {"named": "_named", "failures": "_failures", "next_check": "_next_check"}
     _next_check = MIN_WINDOW_ROUNDS
 
     @cached_property
@@ -35,14 +37,6 @@ class LoggedFindings:
     @cached_property
     def _failures(self) -> set[str]:
         return set()
-
-    def state_dict(self) -> dict[str, Any]:
-        return {"named": set(self._named), "failures": set(self._failures), "next_check": self._next_check}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._named = set(state["named"])
-        self._failures = set(state["failures"])
-        self._next_check = state["next_check"]
 
     def _start_weight_check(self, num_rounds: int) -> bool:
         """Return whether a check is due. The intervals grow, so that the time stays linear in the rounds."""

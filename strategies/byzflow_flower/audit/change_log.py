@@ -43,8 +43,8 @@ class ChangeLog(LoggedFindings):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
-        self._reasons = dict(state["reasons"])
-        self._silences = Counter(state["silences"])
+        self._reasons = dict(state.get("reasons", {}))
+        self._silences = Counter(state.get("silences", {}))
         vars(self._repeats).update(state["repeats"])
 
     def log_replies(self, audit: RoundAudit, asked: Collection[int], names: Mapping[int, str]) -> None:

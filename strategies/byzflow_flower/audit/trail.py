@@ -7,14 +7,14 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
-from functools import cached_property
 from itertools import islice
 from logging import INFO, WARNING, getLogger
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 
+from byzflow.common.attributes import StoredPart
 from byzflow.common.output_files import prepare_audit_file
 from byzflow.errors import ByzflowError
 from byzflow.records.reader import RecordFile, Runs
@@ -44,17 +44,16 @@ PUBLIC_STATE = (
     *("claimed_names", "last_round", "unchanged_rounds"),
 )
 PRIVATE_STATE = ("exclude_after", "file", "earlier_evaluations", "server_metrics", "last_line")
-STATE_ATTRIBUTES = {key: key for key in PUBLIC_STATE} | {key: f"_{key}" for key in PRIVATE_STATE}
-"""The attribute for each key of a state that is stored as it is. A key must not change."""
 
 
-class AuditTrail:
+class AuditTrail(StoredPart):
     """The audits of a run, and the reputation of each node that follows from them.
 
     A node is excluded after `exclude_after` strikes. Each round appends a JSON line to `file`, and events to the folder
     `tensorboard`. None turns each off. Raises ByzflowError if the file is not writable or TensorBoard is missing.
     """
 
+    STORED: ClassVar = {key: key for key in PUBLIC_STATE} | {key: f"_{key}" for key in PRIVATE_STATE}
     members: Collection[int] | None = None
     """The connected nodes."""
     set_aside: tuple[int, ...] = ()
@@ -82,6 +81,8 @@ class AuditTrail:
         self.training: list[RoundAudit] = []
         self.evaluation: list[RoundAudit] = []
         self.reputation = Reputation()
+        self.claimed_names: dict[int, str] = {}
+        self._kept_reports: dict[int, Evaluation] = {}
         self._changes = ChangeLog()
         self._exclude_after = exclude_after
         self._file = None if file is None else prepare_audit_file(file)
@@ -89,18 +90,9 @@ class AuditTrail:
             log(INFO, "The audit of each round goes to %s", self._file)
         self._board = None if tensorboard is None else _open_tensorboard(tensorboard)
 
-    def __getstate__(self) -> dict[str, Any]:
-        folder = None if self._board is None else self._board.get_logdir()  # a writer holds a thread
-        return vars(self) | {"_board": None, "board folder": folder, "_written_reputation": None, "unsaved": None}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-        if (folder := vars(self).pop("board folder", None)) is not None:
-            self._board = _open_tensorboard(folder)
-
     def state_dict(self) -> dict[str, Any]:
         """Return built-in types and public classes. The lists of audits are no copies: an app may hold them too."""
-        return {key: getattr(self, name) for key, name in STATE_ATTRIBUTES.items()} | {
+        return super().state_dict() | {
             "changes": self._changes.state_dict(),
             "reputation": vars(self.reputation),
             "kept_reports": {node: report._asdict() for node, report in self._kept_reports.items()},
@@ -109,21 +101,12 @@ class AuditTrail:
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        for key, name in STATE_ATTRIBUTES.items():
-            setattr(self, name, state[key])
+        super().load_state_dict(state)
         self._changes.load_state_dict(state["changes"])
         self.reputation = Reputation(**state["reputation"])
         self._kept_reports = {node: Evaluation(**report) for node, report in state["kept_reports"].items()}
         self.suspect_history = msgspec.convert(state["suspect_history"], SuspectHistory | None)
         self._board = None if state["board_folder"] is None else _open_tensorboard(state["board_folder"])
-
-    @cached_property
-    def _kept_reports(self) -> dict[int, Evaluation]:
-        return {}
-
-    @cached_property
-    def claimed_names(self) -> dict[int, str]:
-        return {}
 
     @property
     def excluded(self) -> tuple[int, ...]:
