@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import re
 from contextlib import nullcontext
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, ClassVar
 
 import numpy as np
 import pytest
+import torch
 from flwr.app import ArrayRecord, MetricRecord
 from flwr.common import FitRes, ndarrays_to_parameters
 from flwr.common.typing import Code, Status
 from flwr.server.strategy import FedAvg as LegacyFedAvg
 from flwr.serverapp.strategy import FedAvg
 
+import byzflow
 from byzflow.errors import FederationError, NotEnoughSenders, SpecError
+from byzflow.parameters import faults
 from byzflow_flower import Robust, legacy
 from tests.flower.federation import Update, make_grid_from_update, to_record
 
@@ -145,6 +149,29 @@ def test_a_part_of_the_model_does_not_end_a_run_with_an_update_of_the_server() -
         START["embedding"] + 1
     )
     assert "another part of the model" in strategy.audit[0].rejected[0].reason
+
+
+@dataclass(frozen=True)
+class SumUpdates(byzflow.Mixing):
+    """A mean that keeps the sum of each client's updates, as the manual's `DropSybils` does."""
+
+    name: ClassVar[str] = "sum_updates"
+    sums = byzflow.sender_state(vector=True)
+    f: int = faults()
+
+    def weights(self, gram: Any, state: Any) -> Any:
+        state.sums = state.sums + gram.coordinates(torch.arange(gram.d)).double()
+        return gram.mean_of(list(range(gram.n)))
+
+
+@pytest.mark.parametrize("names", [("embedding",), ("embedding", "bias", "frozen")], ids=["fewer", "more"])
+def test_a_part_of_the_model_does_not_end_a_run_with_a_vector_for_each_client(names: tuple[str, ...]) -> None:
+    def send_other_arrays_from_last_client(sent: dict[str, np.ndarray], place: int) -> dict[str, np.ndarray]:
+        return {name: sent[name] + 1 for name in (names if place == 4 else ("embedding", "bias"))}
+
+    strategy = make_robust_fedavg(SumUpdates(f=1), tied={})
+    assert train_model(strategy, send_other_arrays_from_last_client, rounds=3)["bias"] == pytest.approx(3)
+    assert "another part of the model" in strategy.audit[-1].rejected[0].reason
 
 
 def test_a_client_without_the_number_of_its_examples_is_no_suspect() -> None:

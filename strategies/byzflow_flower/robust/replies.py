@@ -18,7 +18,10 @@ from numpy.typing import NDArray
 
 import byzflow
 from byzflow.aggregation.participation import find_common_rejection
+from byzflow.aggregation.sender_history import HISTORY
 from byzflow.common.name_lists import join_names
+from byzflow.engine.declared_state import get_sender_state
+from byzflow.registry.auto import list_server_state
 from byzflow.verdicts.rounds import ERROR_PREFIX, MAX_NAMES
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.records import select_records
@@ -94,7 +97,7 @@ class ReplyValidator:
         majority, others = _select_majority_part(replies)
         is_stateful = any(type(stage).remember is not byzflow.Operator.remember for stage in operator.parts)
         # A remembered vector has one set of arrays. Directions of small parts say little, so f clients make none.
-        if is_stateful or (operator.vector_names and len(others) <= f):
+        if is_stateful or (0 < len(others) <= f and _may_need_same_arrays(operator)):
             return majority, rejected + others
         return replies, rejected
 
@@ -149,6 +152,16 @@ def _parse_replies(
     rejected += [Rejection(node, NO_REPLY, malformed=False) for node in unanswered.elements()]
     replies.sort(key=lambda reply: reply.node_id)  # peers can choose the order of arrival, so it must not matter
     return replies, sorted(rejected, key=lambda rejection: rejection.node_id)
+
+
+def _may_need_same_arrays(operator: byzflow.Operator) -> bool:
+    """Return whether the aggregator gets a vector, or keeps one for each client, that may have the model's layout."""
+    if operator.vector_names:
+        return True
+    if operator.needs_server_loss:  # it gets whole models
+        return False
+    vectors = {name for name, part in get_sender_state(operator).items() if part.is_vector}
+    return bool(vectors - list_server_state() - {HISTORY})  # these suit any part
 
 
 def _select_majority_part(replies: Sequence[Reply]) -> tuple[list[Reply], list[Rejection]]:
