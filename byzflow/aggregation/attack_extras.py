@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 from logging import getLogger
 from typing import Any
 
+from byzflow.aggregation.stages import list_inner_operators
 from byzflow.aggregation.state import encode_state, index_state_by_node, state_to_extras
 from byzflow.engine.declared_state import get_declared_state
 from byzflow.engine.result import Aggregation
@@ -141,18 +142,6 @@ def has_memory(attack: Attack) -> bool:
 def needs_aggregator_state(attack: Attack, aggregator: Operator) -> bool:
     """Return whether an attack takes the state of this aggregator, and the aggregator has one."""
     return "against_state" in attack.accepts and _keeps_state(aggregator)
-
-
-def list_inner_operators(operator: Operator) -> list[Operator]:
-    """Return the parameters of an operator that are operators, such as the two attacks of `mixture`."""
-    values = [getattr(operator, parameter.name) for parameter in fields(operator)]
-    return [value for value in values if isinstance(value, Operator)]
-
-
-def list_stages(*operators: Operator) -> list[Operator]:
-    """Return the stages of these chains, each followed by the stages inside it."""
-    stages = [stage for operator in operators for stage in operator.parts]
-    return [found for stage in stages for found in (stage, *list_stages(*list_inner_operators(stage)))]
 
 
 def warn_of_mirrored_sign(attack: Operator) -> None:

@@ -14,8 +14,7 @@ import numpy as np
 from torch import Tensor
 
 from byzflow.aggregation import absent_senders
-from byzflow.aggregation.attack_extras import list_stages
-from byzflow.aggregation.common_numbers import restore_equal
+from byzflow.aggregation.common_numbers import Restore, restore_equal
 from byzflow.aggregation.exclusion import list_exclusions, report_state
 from byzflow.aggregation.loss_calls import LossCalls
 from byzflow.aggregation.model_arrays import is_floating
@@ -35,6 +34,7 @@ from byzflow.aggregation.server_loss import (
     check_max_validated,
     check_server_loss,
 )
+from byzflow.aggregation.stages import list_stages
 from byzflow.aggregation.state import copy_tables, pack_tables, state_to_extras, unpack_tables, update_state
 from byzflow.aggregation.suspects import STATE_KEY as EVIDENCE_KEY
 from byzflow.aggregation.tolerance import Tolerance
@@ -64,14 +64,16 @@ class Step:
     """The changes of BatchNorm's statistics that replace their medians."""
     counted_models: Sequence[Arrays]
     """The next model keeps each number on which all of these agree."""
-    f: int
+    restore_common: Restore
+    """Does so for one array. It does not hold `result`, so a host can free the aggregate array by array."""
     observation: Observation | None
 
-    def restore_common(self, name: Any, array: Any) -> None:
-        """Give an array of the next model its common numbers. More than f of the models must have that array."""
-        arrays = [model[name] for model in self.counted_models if name in model]
-        if len(arrays) > self.f and arrays[0].dtype == array.dtype:
-            restore_equal(array, arrays)
+
+def _restore_common(models: Sequence[Arrays], f: int, name: Any, array: Any) -> None:
+    """Give an array of the next model its common numbers. More than f of the models must have that array."""
+    arrays = [model[name] for model in models if name in model]
+    if len(arrays) > f and arrays[0].dtype == array.dtype:
+        restore_equal(array, arrays)
 
 
 @final
@@ -171,7 +173,8 @@ class Receiver:
         record = self._make_record(updates, result, accepted)
         changes = statistics.finish_round(result)
         counted_models = self._list_counted_models(updates, result, record)
-        return Step(result, changes, counted_models, self.round_f, observation), record
+        restore_common = partial(_restore_common, counted_models, self.round_f)
+        return Step(result, changes, counted_models, restore_common, observation), record
 
     def skip_round(self, updates: RoundUpdates, error: Exception) -> RoundRecord:
         """Return the record of a round in which the model stays as it is."""

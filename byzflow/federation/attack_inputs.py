@@ -17,7 +17,6 @@ from byzflow.aggregation.attack_extras import (
     drop_unstorable_memory,
     follows_clock,
     has_memory,
-    list_inner_operators,
     needs_aggregator_state,
     report_missing_extras,
 )
@@ -29,6 +28,7 @@ from byzflow.aggregation.layers import (
     split_attack_extras,
     split_layers,
 )
+from byzflow.aggregation.stages import list_inner_operators
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.learning.descent import DescentProbe
 from byzflow.learning.learner import Learner

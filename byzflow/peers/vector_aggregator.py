@@ -13,7 +13,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.aggregation.attack_extras import list_inner_operators
 from byzflow.aggregation.layers import (
     Layers,
     count_coordinates,
@@ -26,6 +25,7 @@ from byzflow.aggregation.monitor_sample import sample_updates
 from byzflow.aggregation.participation import Neutral, resolve_aggregator
 from byzflow.aggregation.receiver import Receiver
 from byzflow.aggregation.round_updates import RoundUpdates
+from byzflow.aggregation.stages import list_inner_operators
 from byzflow.aggregation.update_warnings import Observation
 from byzflow.common.numerics import is_finite
 from byzflow.engine.declared_state import pack_state
