@@ -40,7 +40,7 @@ HEADLINE_ROWS = {
     "mean with equal weights (unprotected)": "mean",
     "`trimmed_mean`": "trimmed_mean",
     "`nnm | trimmed_mean` (best baseline)": "nnm | trimmed_mean",
-    '`"auto"` with f': SCREENED,
+    "`screened_mean`": SCREENED,
     '`"auto"` with validation, without f': VETTED,
     "oracle": drawn.ORACLE_ROW,
 }

@@ -25,7 +25,7 @@ from byzflow.learning.partitions import partition
 from byzflow.registry.auto import ADVISED
 
 SITES, F, ROUNDS, LOCAL_STEPS, SAMPLE_RATE, DELTA = 10, 2, 60, 2, 0.15, 1e-5
-AGGREGATORS = ("mean", ADVISED["fixed f"], "arc | caf", "momentum | arc | caf", "momentum(beta=0.95) | arc | caf")
+AGGREGATORS = ("mean", ADVISED["server"], "arc | caf", "momentum | arc | caf", "momentum(beta=0.95) | arc | caf")
 HIDING = tuple(f"hide_in_noise(s={s})" for s in (0.15, 0.18, 0.21, 0.25, 0.3, 0.35, 0.42, 0.5, 0.6, 0.7, 0.85))
 ATTACKS = ("sign_flip(scale=10)", "alie(z=1.5)", *HIDING)
 CHANCE = 11.0  # per cent that guessing may reach with ten classes

@@ -44,7 +44,7 @@ WITH_VALIDATION = (
     ("own head", "no attack"),
 )
 SETUPS: dict[str, tuple[str, bool | str, tuple[tuple[str, str], ...]]] = {
-    "f": (ADVISED["fixed f"], False, WITH_F),
+    "f": (ADVISED["server"], False, WITH_F),
     "validation": (ADVISED["minority"], WITHOUT_F, WITH_VALIDATION),
 }
 
