@@ -99,7 +99,7 @@ def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: st
     [
         (["aggregation.f=5"], r"aggregation: adaptive_mean\(f=5.* 11 .*got 10"),
         (["federation.topology=ring", "aggregation.f=2"], "5 senders, got 3"),
-        (["federation.fraction=0.3", "aggregation.f=2"], "5 senders, got 3"),
+        (["federation.fraction=0.3", "aggregation.f=2"], "5 senders, got 3: add nodes"),
         (
             ["nodes.roles=train", "aggregation.aggregator=krum", "nodes.count=4", "aggregation.f=1"],
             "5 senders, got 4",

@@ -94,7 +94,7 @@ def test_not_a_string() -> None:
 @pytest.mark.parametrize(
     ("spec", "n", "words"),
     [
-        ("krum", 6, "krum(f=2) needs at least 7 senders, got 6"),
+        ("krum", 6, "krum(f=2) needs at least 7 senders, got 6: pass more updates, or lower f"),
         ("median", 4, "median(f=2) needs at least 5 senders, got 4"),
         ("arc | krum", 6, "arc(f=2) | krum(f=2) needs at least 7 senders, got 6"),
         ("bucketing | median", 8, "needs at least 9 senders, got 8: median(f=2) needs at least 5 senders, got 4"),

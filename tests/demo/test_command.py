@@ -113,7 +113,7 @@ def test_label_flipping_really_poisons(tmp_path: Path) -> None:
         (("--aggregator", "medain"), "did you mean median"),
         (("--attack", "alei"), "did you mean alie"),
         (("--attack", "label_flop"), "did you mean label_flip"),
-        (("--aggregator", "krum", "--f", "4"), r"krum.*11 senders, got 10"),
+        (("--aggregator", "krum", "--f", "4"), r"krum.*11 senders, got 10.*lower f"),
         (("--f", "10"), "got 10"),
         (("--f", "-1"), r"f must.*>= 0, got -1"),
         (("--rounds", "0"), r"rounds.*least 1, got 0"),

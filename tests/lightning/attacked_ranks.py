@@ -230,11 +230,11 @@ def poison_batches(attack, variant, is_robust):
     return {name: float(value) for name, value in trainer.callback_metrics.items()}, lines
 
 
-def summarize(attack, attackers, defence, validates):
+def summarize(attack, attackers, defence, validates, excluded=()):
     """Return the last line of the log."""
     callbacks = [AttackedDDP(attack, ranks=attackers, poison=None if attack else flip_labels)]
     with capture_log_lines() as lines:
-        fit(callbacks + [RobustDDP(defence)] * bool(defence), steps=16, validates=validates)
+        fit(callbacks + [RobustDDP(defence, exclude_ranks=excluded)] * bool(defence), steps=16, validates=validates)
     return lines[-1] if lines else None
 
 

@@ -106,6 +106,12 @@ def test_the_log_ends_with_a_summary(attack, attackers, defence, validates, text
 
 
 @pytest.mark.slow
+def test_an_excluded_attacker_is_not_missed():
+    line = call_on_ranks(RANKS, attacked_ranks.summarize, "ipm(tau=10)", [3], "auto", False, [3])
+    assert line.endswith("exclude_ranks kept rank 3 out.")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("is_robust", [False, True])
 def test_the_success_counts_the_samples_of_all_ranks(is_robust):
     success, lines = call_on_ranks(RANKS, attacked_ranks.measure_certain_success, is_robust)

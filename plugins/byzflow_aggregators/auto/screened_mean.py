@@ -1,4 +1,4 @@
-"""The rule of "auto" where no round may raise f: with privacy noise, per layer, or behind a stage that mixes updates.
+"""The rule of "auto" where no round may raise f: per layer, or behind a stage that mixes updates.
 
 A server's usual rule is `adaptive_mean`. The manual's page "Method" defines the steps of both.
 """

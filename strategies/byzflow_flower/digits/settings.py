@@ -9,7 +9,7 @@ from flwr.serverapp.strategy import FedAvg
 
 import byzflow
 from byzflow.aggregation.participation import resolve_aggregator
-from byzflow.errors import SpecError, UnknownOperator
+from byzflow.errors import SpecError, UnknownOperator, advise_on_shortage
 from byzflow.registry.plugins import AUTO
 from byzflow_flower import mods
 from byzflow_flower.digits.task import make_validation_loss
@@ -89,7 +89,8 @@ class Settings:
 
     def check(self, clients: int) -> None:
         """Raise an error if the aggregator or the attack is not valid, or if f is too large for so many clients."""
-        self.make_strategy().operator.check(clients)
+        with advise_on_shortage("add clients, or lower f"):
+            self.make_strategy().operator.check(clients)
         if self.malicious >= clients:
             raise SpecError(f"fewer than all {clients} clients can be malicious, got {self.malicious}")
         if not self.forges_replies:

@@ -5,6 +5,7 @@ from logging import getLogger
 from typing import Any
 
 from byzflow.verdicts.verdict import SUSPECT
+from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
 OWN_POISON = " byzflow does not know a trigger of your own: to measure one, log attack_success in validation_step."
 
@@ -16,7 +17,10 @@ def log_summary(trainer: Any, attackers: Sequence[str], action: str, if_unmeasur
         return
     shares = " and ".join(f"{float(metrics[name]):.0%}" for name in metrics if name.split("/")[0] == "attack_success")
     success = f" The trigger worked on {shares} of the samples in the last validation." if shares else if_unmeasured
-    verdicts = (part.__verdict__() for part in (trainer.strategy, *trainer.callbacks) if hasattr(part, "__verdict__"))
+    parts = trainer.strategy, *trainer.callbacks
+    verdicts = (part.__verdict__() for part in parts if hasattr(part, "__verdict__"))
+    reducers = [part.reducer for part in parts if isinstance(getattr(part, "reducer", None), RobustReducer)]
+    excluded = {f"rank {rank}" for reducer in reducers for rank in reducer.monitor.list_excluded_ranks()}
     results = ["No protection has judged the run."]
     if verdict := next(verdicts, None):
         findings = [(finding.participant.partition(" (")[0], finding.kind) for finding in verdict.findings]  # no device
@@ -24,6 +28,9 @@ def log_summary(trainer: Any, attackers: Sequence[str], action: str, if_unmeasur
         results = [f"The protection wrongly suspected {name}." for name in honest]
         for name in attackers:
             kinds = ", ".join(kind for participant, kind in findings if participant == name)
-            results.append(f"The protection found {name} ({kinds})." if kinds else f"The protection missed {name}.")
+            if name in excluded:
+                results.append(f"exclude_ranks kept {name} out.")
+            else:
+                results.append(f"The protection found {name} ({kinds})." if kinds else f"The protection missed {name}.")
     summary = f"{', '.join(attackers)} {action}. {' '.join(results)}{success}"
     getLogger("byzflow_lightning").warning("Summary of the attack: %s", summary)
