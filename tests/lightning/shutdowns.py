@@ -248,11 +248,11 @@ def run_shutdown_cases(folder, cases):
     return json.loads((folder / "shutdowns.json").read_text())
 
 
-def assert_all_ranks_failed(report, message):
+def assert_all_ranks_failed(report, message, is_saved=True):
     assert report["all processes ended"], report["log"]
     assert report["codes"] == [1] * RANKS, report["log"]
     assert f"it ends the run with {message}" in report["log"] or f"communicates, with {message}" in report["log"]
-    assert "step" in report, report["log"]
+    assert ("step" in report) == is_saved, report["log"]
 
 
 if __name__ == "__main__":

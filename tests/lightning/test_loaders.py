@@ -68,7 +68,8 @@ def test_the_user_keeps_the_loader(loader_reports):
     "case", ["error in the exchange", weekly_case("functional collective"), weekly_case("compiled collective")]
 )
 def test_an_error_for_which_others_wait_ends_all_ranks(run_shutdown, case):
-    assert_all_ranks_failed(run_shutdown(case), f"ValueError: {ERROR_TEXT}")
+    has_made_step = "collective" not in case  # the others fail in their first step, so there is nothing to save
+    assert_all_ranks_failed(run_shutdown(case), f"ValueError: {ERROR_TEXT}", is_saved=has_made_step)
 
 
 @pytest.mark.slow
