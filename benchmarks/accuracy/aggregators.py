@@ -32,7 +32,7 @@ PAGES = (ROOT / "docs" / "results.md", RESULTS / "tasks.md")
 PICTURE = ROOT / "docs" / "three_cases.png"
 TASKS = draw_tasks("all", drawn.KNOWN_SEED)
 BACKDOOR_TASKS = draw_tasks("backdoors", drawn.KNOWN_SEED)
-SCREENED = ADVISED["fixed f"]
+WITH_F = ADVISED["server"]
 VETTED = drawn.KNOWN_VETTED + drawn.SUFFIXES[WITHOUT_F]
 SUMMARIZED_GROUPS = ("server", "server, extremely non-IID")
 """The groups of tasks that the page shows. `byzflow benchmark` prints all."""
@@ -40,7 +40,7 @@ HEADLINE_ROWS = {
     "mean with equal weights (unprotected)": "mean",
     "`trimmed_mean`": "trimmed_mean",
     "`nnm | trimmed_mean` (best baseline)": "nnm | trimmed_mean",
-    "`screened_mean`": SCREENED,
+    '`"auto"` with f': WITH_F,
     '`"auto"` with validation, without f': VETTED,
     "oracle": drawn.ORACLE_ROW,
 }
@@ -87,8 +87,8 @@ def format_headlines(results: Results) -> dict[str, str]:
     groups = drawn.group_tasks(results, TASKS)
     server_tasks = [task for group in groups.values() for task in group if not task.topology]
     server_tasks = [task for task in server_tasks if task.scenario not in LIMIT_SCENARIOS]  # these served for tuning
-    if not all(drawn.has_runs(results, SCREENED, task) for task in server_tasks):
-        sys.exit(f"the manual needs more runs: repeat the command with {SCREENED!r} --tasks all")
+    if not all(drawn.has_runs(results, WITH_F, task) for task in server_tasks):
+        sys.exit(f"the manual needs more runs: repeat the command with {WITH_F!r} --tasks all")
     tasks = [task for task in server_tasks if not task.is_from_literature]  # they have other columns
     gap_tasks = dict.fromkeys(GAP_COLUMNS, tasks) | {drawn.PUBLISHED: server_tasks}
     rows = []
