@@ -43,7 +43,7 @@ def draw_picture(results: Results, tasks: Sequence[Task], file: Path) -> None:
                 labels[place] += f" ({len(complete)} of {len(members)} tasks)"
         row[0].set_yticks(range(len(rules)), labels, parse_math=False)
         row[0].set_ylim(len(rules) - 0.5, -0.5)
-        row[0].annotate(group, (0, 1), (0, 4), "axes fraction", "offset points", style="italic")
+        row[0].annotate(group, (1, 1), (0, 4), "axes fraction", "offset points", style="italic", ha="right")
     for axes, kind in zip(panels[0], kinds, strict=True):
         axes.set_title(fill(kind.capitalize(), TITLE_CHARACTERS), weight="bold", pad=20)
         left, right = axes.get_xlim()
