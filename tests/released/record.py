@@ -25,6 +25,16 @@ from tests.released.releases import FOLDER, LATEST_RELEASE, PACKED, ROOT, import
 TEMPLATE = Path(__file__).with_name("template")
 PICKLES = "held_objects.json.gz"
 STEP_TIMEOUT_S = 3600  # only for hangs, since a timeout discards the whole draft
+WRITE_PICKLES = """
+import pathlib, runpy, sys
+from byzflow_lightning import RobustReducer
+
+RobustReducer.sound = property(lambda reducer: reducer.has_usable_gradient)
+del sys.argv[0]
+sys.path[0] = str(pathlib.Path(sys.argv[0]).parent)
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+"""Runs `held_objects.py`, which never changes, and would leave out the reducers for want of that name."""
 
 
 def find_local_paths(record: Path) -> list[str]:
@@ -61,7 +71,7 @@ def write_record(record: Path, python: str = sys.executable) -> None:
     with tempfile.TemporaryDirectory() as folder:
         draft = Path(shutil.copytree(TEMPLATE, Path(folder, "record"), ignore=shutil.ignore_patterns("__pycache__")))
         interface = [str(FOLDER / "interface.py"), "write", "interface.json", str(ROOT)]
-        pickles = [str(FOLDER / "held_objects.py"), "."]
+        pickles = ["-c", WRITE_PICKLES, str(FOLDER / "held_objects.py"), "."]
         for command in (["make.py"], ["open_all.py", "--write"], ["-m", MEANINGS, "--write"], interface, pickles):
             subprocess.run([python, "-B", *command], cwd=draft, check=True, timeout=STEP_TIMEOUT_S)
         remove_python_parameters(draft / "interface.json")
