@@ -23,7 +23,6 @@ from tests.released.archives import PAGES, extract_archive
 from tests.released.releases import FOLDER, LATEST_RELEASE
 
 ACCEPTED = {
-    "docs/start.md: 51": 'it prints a result of "auto", which now measures whole models from their median',
     "examples/lightning_stalled_rank.py": "a rank hangs on purpose, and only torchrun restarts the job",
 }
 """Program, or page with all its programs -> the reason why it differs."""

@@ -23,35 +23,8 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
 ]
 
-NOT_SHOWN = "an old name that the manual did not show"
 # Breaks that stay, each with its reason. `*` stands for any text.
-ACCEPTED = {
-    "byzflow benchmark --federations VALUE: is gone": 'its fixed loop measured an "auto" that no server uses',
-    "byzflow benchmark --tasks VALUE: its default *": "the drawn tasks replace that loop",
-    "byzflow.actors.backend_api.PeerLimits(data_folders): its default *": "a client could read any table",
-    "byzflow.config.config.Config(data): its default *": "the section has other keys, which are checked one by one",
-    "byzflow.config.config.Config(federation): its default *": "the same",
-    "byzflow.errors.LoweredF(): is gone": "nothing lowers f",
-    "byzflow_lightning.VirtualWorkers(momentum): its default *": "it was added to the optimizer's momentum",
-    "byzflow_lightning.client_app(seed): its default *": "the server could repeat a site's noise",
-    "aggregator validated_mean*: is gone": "vetted_mean replaces it, and continues its states",
-    "key data.reader: is gone": "no new run should misread a table; a stored one keeps its reading",
-    "* is a Federation: is gone": NOT_SHOWN,
-    "* is a Message: is gone": NOT_SHOWN,
-    "* is a RoundAudit: is gone": NOT_SHOWN,
-    "* is a RobustReducer: is gone": NOT_SHOWN,
-    **{
-        f"*.{member}: is gone": NOT_SHOWN
-        for member in (
-            *("node_ids", "num_nodes", "pull_version()", "resources", "Federation.rule", "GossipTraining.rule"),
-            *("Message.message_type", "Message.payload", "RoundAudit.metrics()", "Reputation.after()"),
-            *("load_slots()", "note_audit()", "RobustReducer.operator", "slot()", "sound"),
-            *("times_left_out", "times_skipped", "Checkpoint.exchange()", "stored_length()", "stored_metadata()"),
-        )
-    },
-    "*.OperatorExecutor.node_name: is gone": "instances have it",
-    "*.RobustReducer.compare_every: is gone": "instances have it",
-}
+ACCEPTED: dict[str, str] = {}
 
 
 @pytest.fixture(scope="module")
