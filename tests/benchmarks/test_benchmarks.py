@@ -180,7 +180,7 @@ def test_the_pages_get_their_figures(benchmark_record: dict[str, Any], tmp_path:
     assert "| `trimmed_mean` | 4.0 | 4.0 | 12.0 | - | 8.0 |" in results
     assert "are 2 to 2 times faster" in results
     assert "the factor is 1.2 to 1.2." in results
-    assert results.count("<!-- end -->") == 1
+    assert results.count("<!-- end -->") == (ROOT / "docs/results.md").read_text().count("<!-- end -->")
     assert "| 135 M | extra memory |" in page  # the large models keep their stored figures
     report.write([run, benchmark_record | {"workloads": [large]}], tmp_path)
     assert "| 82 M | extra memory |" in (tmp_path / "benchmarks/results/operators.md").read_text()

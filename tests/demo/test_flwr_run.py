@@ -81,7 +81,7 @@ def test_two_nodes_which_are_flowers_default_are_one_clear_line(
     )
     run = read_last_run(flower_environment, example_copy)
     line = (
-        "2 nodes are connected, screened_mean(f=3, readmission=0.5, damp_drift=true) needs 7: "
+        "2 nodes are connected, adaptive_mean(f=3, own_arrays=true, stretch=false) needs 7: "
         "start more, in a simulation with "
         'flwr run . --federation-config "num-supernodes=10"'
     )
