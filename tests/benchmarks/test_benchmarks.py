@@ -174,7 +174,7 @@ def test_the_pages_get_their_figures(benchmark_record: dict[str, Any], tmp_path:
     page = (tmp_path / "benchmarks/results/operators.md").read_text()
     assert "| trimmed_mean | 1.28x (4.0) | 2.00x (4.0) | - |" in page
     assert "`phocas` 7.0." in page
-    assert page.count(benchmark_record["machine"]["processor"]) == 2
+    assert page.partition("<!-- large")[0].count(benchmark_record["machine"]["processor"]) == 2
     results = (tmp_path / "docs/results.md").read_text()
     assert "| aggregator | byzflow | byzflow, neon | ByzFL" in results
     assert "| `trimmed_mean` | 4.0 | 4.0 | 12.0 | - | 8.0 |" in results

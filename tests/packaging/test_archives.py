@@ -171,6 +171,6 @@ def test_the_source_archive_installs_without_a_compiler(
     place, kernels, operator, *_ = process.stdout.splitlines()
     assert place == str(site / "byzflow" / "__init__.py")
     assert "no compiled kernels" in kernels
-    assert operator == "arc(f=2) | caf(f=2)"
+    assert operator == "adaptive_mean(f=2, own_arrays=true, stretch=false)"
     assert (site / "my-app" / "my_app" / "server_app.py").exists()
     assert "has no kernels for" in run_command(sys.executable, CHECK_KERNELS, path=site).stderr
