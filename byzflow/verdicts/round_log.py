@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cached_property
@@ -37,6 +38,13 @@ class LoggedFindings(StoredPart):
     @cached_property
     def _failures(self) -> set[str]:
         return set()
+
+    def state_dict(self) -> dict[str, Any]:
+        return deepcopy(super().state_dict())  # the sets grow in place
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
+        self._named, self._failures = set(self._named), set(self._failures)
 
     def _start_weight_check(self, num_rounds: int) -> bool:
         """Return whether a check is due. The intervals grow, so that the time stays linear in the rounds."""
