@@ -6,6 +6,7 @@ Ranks are forks of a process that has imported everything already, which takes m
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import logging
 import os
@@ -81,6 +82,7 @@ def run_rank(rank: int, count: int, module: object, arguments: list[str], rendez
     names = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": count, "LOCAL_WORLD_SIZE": count, "GROUP_RANK": 0}
     os.environ |= {name: str(value) for name, value in names.items()}
     os.environ |= {"TORCHELASTIC_RUN_ID": "tests", "MASTER_ADDR": "localhost", "MASTER_PORT": "0"}
+    faulthandler.enable()  # else a crash leaves only its status
     try:
         torch.multiprocessing._prctl_pr_set_pdeathsig(signal.SIGKILL)  # on Linux, a rank ends with its parent
         backend = getattr(module, "BACKEND", "gloo")

@@ -25,7 +25,7 @@ from byzflow_lightning.ddp.stalls.processes import LocalRanks, identify_process
 from byzflow_lightning.ddp.stalls.reports import Reporter
 from byzflow_lightning.ddp.stalls.signals import SignalProbe
 from byzflow_lightning.ddp.stalls.slow_ranks import WINDOW_BATCHES, SlowRanks, Window, summarize_batches
-from byzflow_lightning.ddp.stalls.stacks import find_missing_ranks, format_stacks, get_running_frame
+from byzflow_lightning.ddp.stalls.stacks import find_missing_ranks, format_stacks, list_running_frames
 from byzflow_lightning.ddp.stalls.state_copy import StateCopy
 from byzflow_lightning.ddp.stalls.store import Post, StoreClient, start_thread
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, simulate_ranks
@@ -82,8 +82,32 @@ def test_equal_stacks_are_grouped_and_an_old_one_is_marked():
 
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="it collects garbage only between instructions")
 def test_no_garbage_is_collected_while_the_frames_are_read():
-    with mock.patch.object(sys, "_current_frames", side_effect=lambda: {1: gc.isenabled()}):
-        assert get_running_frame(1) is False
+    """A collection lets the training go on, and free the frame that is being read."""
+    has_arrived, may_return, readers = threading.Event(), threading.Event(), []
+
+    def descend(depth):
+        if depth:
+            return descend(depth - 1)
+        has_arrived.set()
+        return may_return.wait()
+
+    def note_reader(*_):
+        readers.append(sys._getframe(1).f_code.co_filename)
+
+    training, thresholds = threading.Thread(target=descend, args=[50]), gc.get_threshold()
+    training.start()
+    has_arrived.wait()
+    gc.callbacks.append(note_reader)
+    gc.set_threshold(1)
+    try:
+        frames = list_running_frames(training.ident)
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.callbacks.remove(note_reader)
+        may_return.set()
+        training.join()
+    assert list_running_frames.__code__.co_filename not in readers
+    assert [frame.code.co_name for frame in frames[2:54]] == ["run", *["descend"] * 51]
     assert gc.isenabled()
 
 

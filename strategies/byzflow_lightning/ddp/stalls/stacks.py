@@ -40,28 +40,34 @@ class Frame(NamedTuple):
         return f"{self.code.co_filename}:{self.line} in {self.code.co_name}"
 
 
-def get_running_frame(thread_id: int) -> FrameType | None:
-    """Return the innermost frame of a thread. Python 3.11 can deadlock if it collects garbage within this call."""
+def list_running_frames(thread_id: int) -> list[Frame]:
+    """Return the frames of another thread, with the innermost one last.
+
+    Python 3.11 may collect garbage while it creates a frame's object. That lets the other thread return from the
+    frame, so `f_back` would read freed memory, and `_current_frames` can deadlock.
+    """
     must_pause = sys.version_info < (3, 12) and gc.isenabled()
     if must_pause:
         gc.disable()
     try:
-        return sys._current_frames().get(thread_id)
+        frames = []
+        frame = sys._current_frames().get(thread_id)
+        while frame is not None and frame.f_code.co_name != FIT_METHOD:  # launchers differ above it
+            frames.append(_copy_frame(frame, frame.f_lineno, frame.f_lasti))
+            frame = frame.f_back
+        return frames[::-1]
     finally:
         if must_pause:
             gc.enable()
 
 
-def list_frames(frame: FrameType | None, error: BaseException | None) -> list[Frame]:
-    """Return the frames of an error, or else those above a running frame, with the innermost one last."""
+def list_error_frames(error: BaseException) -> list[Frame]:
+    """Return the frames of an error, with the innermost one last."""
     frames = []
-    entry = None if error is None else error.__traceback__
+    entry = error.__traceback__
     while entry is not None:
         frames.append(_copy_frame(entry.tb_frame, entry.tb_lineno, entry.tb_lasti))
         entry = entry.tb_next
-    while error is None and frame is not None and frame.f_code.co_name != FIT_METHOD:  # launchers differ above it
-        frames.insert(0, _copy_frame(frame, frame.f_lineno, frame.f_lasti))
-        frame = frame.f_back
     return frames
 
 

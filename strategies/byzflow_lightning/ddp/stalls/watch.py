@@ -211,7 +211,7 @@ class StallWatch:
         validated = trainer.fit_loop.epoch_loop.val_loop.batch_progress.total.ready
         post = Post(state, self.timer.progress + validated, trainer.global_step, windows=self.timer.windows)
         post.is_signalled = self._is_being_killed or self._signals.has_sigterm()
-        frames = stacks.list_frames(stacks.get_running_frame(self._thread_id), error)
+        frames = stacks.list_running_frames(self._thread_id) if error is None else stacks.list_error_frames(error)
         if frames:
             post.phase = self._name_phase(frames)
             post.line = stacks.find_user_line(frames)
