@@ -38,6 +38,7 @@ from byzflow.learning.placement import get_module_device, move_batch
 from byzflow.learning.randomness import derive_seed, seed_global_rngs
 from byzflow.learning.samples import MIN_ROWS
 from byzflow.learning.task import CLASSIFICATION, Task
+from byzflow.learning.training import can_draw_random_numbers
 from byzflow.learning.transforms import Moments
 from byzflow.operators import Attack
 from byzflow.peers.network.messages import NodeId
@@ -77,7 +78,7 @@ class Learners:
 
     @classmethod
     @create_on_cpu
-    def load(cls, resolved: Resolved) -> Learners:
+    def load(cls, resolved: Resolved, is_deployed: bool = False) -> Learners:
         """Load and divide the data, and check the settings of the nodes. Only the makers move a model to its device."""
         config = resolved.config
         attacks = _assign_attacks(resolved)
@@ -102,6 +103,9 @@ class Learners:
         by_site = has_site_metrics(config, split)
         shared_settings = {"learner": module, "task": task, "validation": validation}
         shared_settings |= _collect_training_settings(resolved, split, moments)
+        # All processes know the seed, so they could subtract noise that it gives. Without noise, runs can repeat.
+        has_noise = can_draw_random_numbers(module) or shared_settings["augment"] is not None
+        hides_noise = has_noise and is_deployed and not config.federation.has_seed
 
         def make_settings(data: Pair, test: Pair, seed_offset: int) -> dict[str, Any]:
             local_steps = _count_local_steps(config, len(data[1]))
@@ -115,6 +119,8 @@ class Learners:
                 test = split.train_x[test_rows], split.train_y[test_rows]
             settings[node] = make_settings(poisoning.select_training_data(node, parts), test, node)
             settings[node]["aim"] = None if node in attacks else aim
+            if hides_noise:
+                settings[node]["seed"] = None
             if by_site:
                 settings[node]["site_test"] = select_site_test_data(split, part, test) if test_rows is None else test
                 settings[node]["min_site_rows"] = config.data.min_rows or MIN_ROWS

@@ -1,4 +1,4 @@
-"""Endless batches whose order depends only on a seed and a position."""
+"""Endless batches whose order depends only on a seed and a position. Without a seed, nobody can repeat it."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ import torch
 from torch import Tensor
 
 from byzflow.errors import DataError
-from byzflow.learning.randomness import derive_seed, seed_global_rngs
-from byzflow.operators import seeded
+from byzflow.learning.randomness import derive_global_rngs, derive_seed, make_generator, randomize_generator
 
 
 class TensorBatches:
@@ -22,7 +21,7 @@ class TensorBatches:
     The whole state is `epoch` and `position`, the number of batches returned in this epoch.
     """
 
-    def __init__(self, x: Tensor, y: Tensor, size: int, seed: int) -> None:
+    def __init__(self, x: Tensor, y: Tensor, size: int, seed: int | None) -> None:
         if len(x) != len(y) or not len(x):
             raise DataError(f"a node needs as many samples as labels, and at least one: got {len(x)} and {len(y)}")
         if size < 1:
@@ -41,7 +40,7 @@ class TensorBatches:
         if position > len(self.x) // self.size:
             raise DataError(f"an epoch has {len(self.x) // self.size} batches, not {position}: check the data")
         self.epoch, self.position = epoch, position
-        order = torch.randperm(len(self.x), generator=seeded(self.seed, "epoch", epoch), device="cpu")
+        order = torch.randperm(len(self.x), generator=make_generator(self.seed, "epoch", epoch), device="cpu")
         self._order = order.to(self.x.device)  # drawn on the CPU, so that all devices get the same batches
 
     def next(self) -> tuple[Tensor, Tensor]:
@@ -63,7 +62,7 @@ class _LoaderBatches:
     dropped.
     """
 
-    def __init__(self, loader: Iterable[Any], seed: int) -> None:
+    def __init__(self, loader: Iterable[Any], seed: int | None) -> None:
         self.loader, self.seed = loader, seed
         self._iterator: Iterator[Any] | None = None
         self.epoch = self.position = 0
@@ -92,7 +91,7 @@ class _LoaderBatches:
             return self.next()
 
     def _draw_batch(self) -> Any:
-        with seed_global_rngs(derive_seed(self.seed, f"data {self.epoch}", self.position)):
+        with derive_global_rngs(self.seed, f"data {self.epoch}", self.position):
             if self._iterator is None:
                 self._seed_loader_generator()
                 self._iterator = iter(self.loader)
@@ -104,11 +103,15 @@ class _LoaderBatches:
         """Seed the generators of the loader and its sampler, because no checkpoint holds their state."""
         for owner in (self.loader, getattr(self.loader, "sampler", None)):
             generator = getattr(owner, "generator", None)
-            if isinstance(generator, torch.Generator):
+            if not isinstance(generator, torch.Generator):
+                continue
+            if self.seed is None:
+                randomize_generator(generator)
+            else:
                 generator.manual_seed(derive_seed(self.seed, "loader", self.epoch))
 
 
-def make_batches(data: Any, size: int, seed: int) -> TensorBatches | _LoaderBatches:
+def make_batches(data: Any, size: int, seed: int | None) -> TensorBatches | _LoaderBatches:
     """Return the batches of a pair (x, y) of tensors, or of a loader. Raises DataError for anything else."""
     match data:
         case (Tensor() as x, Tensor() as y):

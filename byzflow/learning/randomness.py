@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.operators import seeded
@@ -36,15 +37,44 @@ def seed_global_rngs(seed: int) -> Iterator[None]:
         yield
 
 
-def randomize_global_rngs() -> None:
-    """Give the global generators states from the operating system. Nobody can repeat them, not even a fork.
+@contextmanager
+def derive_global_rngs(seed: int | None, name: str, count: int) -> Iterator[None]:
+    """Let the global generators depend on (seed, name, count) in the block. Without a seed, nobody can repeat them."""
+    if seed is None:
+        with fork_global_rngs():
+            randomize_global_rngs()
+            yield
+    else:
+        with seed_global_rngs(derive_seed(seed, name, count)):
+            yield
 
-    A random seed would not do: torch's CPU generator keeps only 32 of its bits, so all seeds could be tried.
-    """
+
+def make_generator(seed: int | None, name: str, count: int) -> torch.Generator:
+    """Return a generator for each (seed, name, count). Without a seed, nobody can repeat it."""
+    if seed is not None:
+        return seeded(seed, name, count)
+    generator = torch.Generator()
+    randomize_generator(generator)
+    return generator
+
+
+def randomize_global_rngs() -> None:
+    """Give the global generators states from the operating system. Nobody can repeat them, not even a fork."""
     torch.manual_seed(secrets.randbits(63))  # for GPUs
-    torch_words, numpy_words = np.frombuffer(secrets.token_bytes(8 * MERSENNE_WORDS), np.uint32).reshape(2, -1)
-    state = torch.get_rng_state()
-    state.numpy()[TORCH_HEADER_BYTES:].view(np.uint64)[:MERSENNE_WORDS] = torch_words
-    torch.set_rng_state(state)
-    np.random.seed(numpy_words)
+    randomize_generator(torch.default_generator)
+    np.random.seed(_draw_state_words())
     random.seed()
+
+
+def randomize_generator(generator: torch.Generator) -> None:
+    """Give a generator of the CPU a state from the operating system.
+
+    A random seed would not do: the generator keeps only 32 of its bits, so all seeds could be tried.
+    """
+    state = generator.manual_seed(secrets.randbits(63)).get_state()
+    state.numpy()[TORCH_HEADER_BYTES:].view(np.uint64)[:MERSENNE_WORDS] = _draw_state_words()
+    generator.set_state(state)
+
+
+def _draw_state_words() -> NDArray[np.uint32]:
+    return np.frombuffer(secrets.token_bytes(4 * MERSENNE_WORDS), np.uint32)

@@ -18,7 +18,7 @@ TINY_SETTINGS = {
     "federation.rounds": 2, "federation.deadline": 200.0, "federation.patience": 200.0, "nodes.count": 4,
     "model.name": "softmax", "data.name": "synthetic", "data.train": 120, "data.test": 40, "data.features": 4,
     "data.classes": 3, "training.batch_size": 8, "attack.knowledge": "own", "server.host": "127.0.0.1",
-    "server.bind_host": "127.0.0.1",
+    "server.bind_host": "127.0.0.1", "federation.seed": 0,
 }  # fmt: skip
 
 

@@ -24,7 +24,11 @@ pytestmark = [
 ]
 
 # Breaks that stay, each with its reason. `*` stands for any text.
-ACCEPTED: dict[str, str] = {}
+ACCEPTED: dict[str, str] = {
+    "byzflow.config.config.Config(federation): its default was *trusted_nodes=(), grace=None, has_seed=False)": (
+        "only its repr differs, by a last field that no file sets"
+    ),
+}
 
 
 @pytest.fixture(scope="module")
