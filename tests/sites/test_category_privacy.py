@@ -129,17 +129,50 @@ def test_a_site_of_few_patients_shares_no_unlisted_category(tmp_path: Path, peop
     assert (get_categories(claim), claim.label.classes) == ({}, ("no", "yes"))
 
 
-def test_residents_with_many_rows_stop_a_site_and_a_simulation_warns(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_residents_with_many_rows_stop_a_site(tmp_path: Path) -> None:
     for site in "ab":
         file = write_site_csv(tmp_path / f"{site}.csv", 180, resident=lambda row: f"Zqzq{encode_as_letters(row // 30)}")
     with pytest.raises(ByzflowError, match="column ward, resident may belong to single people"):
         make_site_claim(file)
     for key in ("data.person=resident", 'data.inputs=["age", "ward"]'):
         assert set(get_categories(make_site_claim(file, key))) == {"ward"}
-    describe_simulated_data(tmp_path, *SITES_BY_FILE)
-    assert "the model will store the categories of column resident" in caplog.text
+
+
+@pytest.mark.parametrize("partition", ["iid", "column:file"])
+@pytest.mark.parametrize(
+    ("name", "spelling", "people"), [("resident", "Zqzq{}", 6), ("doctor", "zqzq{}", 2), ("x", "Zqzq{} Zqzq", 4)]
+)
+def test_people_with_many_rows_enter_no_file_of_a_simulation(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, partition: str, name: str, spelling: str, people: int
+) -> None:
+    for site in "abc":
+        cells = [spelling.format(site + encode_as_letters(row // 30)) for row in range(30 * people)]
+        write_site_csv(tmp_path / "data" / f"{site}.csv", len(cells), **{name: cells.__getitem__})
+    (out := tmp_path / "out").mkdir()
+    data = [f"data.name={tmp_path / 'data'}", f"data.partition={partition}", "nodes.count=3"]
+    outputs = [f"model.file={out / 'model.safetensors'}", f"federation.checkpoint={out / 'saved'}"]
+    run = invoke_with_site_config("run", settings=[*data, *outputs, "federation.rounds=1"])
+    describe = invoke_with_site_config("describe", "-o", str(out / "schema.toml"), settings=data)
+    assert (run.exit_code, describe.exit_code) == (0, 0), run.output + describe.output
+    assert find_private_markers(run.output, describe.output, caplog.text, *read_files(out)) == []
+    assert f"column {name} is withheld" in caplog.text
+    assert set(get_categories(load_model(out / "model.safetensors").description)) == {"ward"}
+    listed = describe_simulated_data(tmp_path / "data", f"data.partition={partition}", f'data.inputs=["{name}"]')
+    assert len(get_categories(listed)[name]) == 3 * people
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("admission", ["Emergency Room", "Planned Surgery", "Day Case"]),
+        ("seller", ["dealer", "private"]),
+        ("education", ["High School", "Some College", "Trade School", "First Degree", "Higher Degree"]),
+    ],
+)
+def test_a_simulation_keeps_categories_that_only_resemble_people(tmp_path: Path, name: str, words: list[str]) -> None:
+    for site in "ab":
+        write_site_csv(tmp_path / f"{site}.csv", 30 * len(words), **{name: lambda row: words[row // 30]})
+    assert set(get_categories(describe_simulated_data(tmp_path, *SITES_BY_FILE))[name]) == set(words)
 
 
 @pytest.mark.medium
@@ -465,7 +498,7 @@ def test_a_long_list_of_names_is_dropped_and_not_cut(tmp_path: Path, caplog: pyt
             tmp_path / f"{site}.csv", 600, Resident=lambda row, site=site: f"Zqzq{site} M{encode_as_letters(row // 30)}"
         )
     assert find_private_markers(describe_simulated_data(tmp_path, *SITES_BY_FILE).to_json(), caplog.text) == []
-    assert "look like people" in caplog.text
+    assert "may belong to single people" in caplog.text
     assert "Resident" in get_categories(
         describe_simulated_data(tmp_path, *SITES_BY_FILE, 'data.inputs=["age", "Resident"]')
     )

@@ -46,6 +46,8 @@ from byzflow.learning.samples import EACH_ROW, MIN_ROWS, Column, Numbers, ReadOp
 FEW_ROWS_REASON = "its values have fewer rows than data.min_rows"
 FEW_PEOPLE_REASON = "its values have fewer people than data.min_rows"
 POOLED_LABEL_REASON = "no site alone has data.min_rows people for a value of the label"
+# Fewer words are mostly categories, such as "Day Case", or "dealer" in a column "seller".
+MIN_LISTED_PEOPLE = 5
 _LIST_INPUTS = "if it is a category, list the columns to use in data.inputs"
 _STEPS = {
     FEW_ROWS_REASON: "to use them, lower data.min_rows",
@@ -83,7 +85,7 @@ class Screen:
         self.doubted: list[str] = []
         """The columns that are used, although their words may belong to single people."""
         self.tied_words: dict[str, set[str]] = {}
-        """By column, the words that other columns tie to a few people. That doubt rests on more than counts of rows."""
+        """By column, the words that their spelling or other columns tie to a few people. More rows would not help."""
 
     @property
     def has_ids(self) -> bool:
@@ -133,8 +135,11 @@ class Screen:
         if self.get_person_column() and not self.is_person_known and not self.is_listed(name):
             is_shared[:] = False  # the whole site has too few people
         doubts = self._find_tied_words(name, column, rows)
+        counts_rows = self._counts_only_rows(name, column)
+        if counts_rows and self.looks_like_people(name, column):
+            doubts[:] = True
         self.tied_words[name] = set(compress(column.words, doubts))
-        if not self.is_person_known and not self.is_listed(name) and not self._is_spread_over_people(column, rows):
+        if counts_rows and not doubts.all():
             doubts |= self._find_doubts_by_rows(name, column, rows)
         is_certain = is_shared & ~doubts
         if (is_certain != is_shared).any():
@@ -144,6 +149,16 @@ class Screen:
         elif len(rows) and not has_rows.any():
             self.reasons[name] = FEW_ROWS_REASON
         return tuple(word for word, is_kept in zip(column.words, is_certain, strict=True) if is_kept)
+
+    def _counts_only_rows(self, name: str, column: Words) -> bool:
+        """Return whether neither the user nor another column shows that several people share each word."""
+        if self.is_person_known or self.is_listed(name):
+            return False
+        return not self._is_spread_over_people(column, _count_rows(column))
+
+    def looks_like_people(self, name: str, column: Words) -> bool:
+        """Return whether each word of a column may be a person, however many rows it has."""
+        return self._min_rows > 1 and len(column.words) >= MIN_LISTED_PEOPLE and lists_people(name, column)
 
     def list_rare_classes(self, labels: Words) -> set[str]:
         """Return the classes that too few people have."""

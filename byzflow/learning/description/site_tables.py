@@ -26,6 +26,7 @@ from byzflow.learning.description.inference import (
 from byzflow.learning.description.people import MAX_PERSON_ROWS
 from byzflow.learning.description.schema import RARE, Description, Input, Label, fold_name, sort_words
 from byzflow.learning.description.screening import (
+    DOUBT_REASON,
     FEW_PEOPLE_REASON,
     POOLED_LABEL_REASON,
     Screen,
@@ -114,6 +115,11 @@ def describe_sites(
     doubted = {
         name for site in sites for name in site.screen.doubted if name in samples.columns and columns[name].width
     }
+    for name in sorted(doubted):  # a site may have too few of the people to show them
+        if pooled.looks_like_people(name, as_words(samples.columns[name], missing)):
+            columns[name] = Input(name=name, kind="unused", reason=DOUBT_REASON)
+            warned[name] = DOUBT_REASON
+            doubted.remove(name)
     if doubted:
         warnings.append(format_doubt(sorted(doubted)))
     specs = [*columns.values()]

@@ -42,7 +42,8 @@ _PEOPLE_NAME = re.compile(
 )
 _THING_NAME = re.compile(
     r"\b(branch|town|village|place|location|area|zone|street|station|office|shop|outlet|plant|depot|route|company"
-    r"|supplier|team|product|item|article|model|brand|material|species|colou?r|job|occupation|course|procedure)(e?s)?\b"
+    r"|supplier|team|product|item|article|model|brand|material|species|colou?r|job|occupation|course|procedure"
+    r"|education|degree|level|method|plan|purpose|reason)(e?s)?\b"
 )
 _PHONE_NAME = re.compile(rf"\b((tele)?phone|telefon|tel|mobile|fax)( {_NUMBER})?$")
 _TEXT_NAME = re.compile(r"\b(remark|comment|note|memo|(free)?text|address|e ?mail|bemerkung|kommentar|notiz)(s|en)?$")
