@@ -99,6 +99,27 @@ class GrownInSetup(FineTuned):
         self.adapter = nn.Linear(2, 2)
 
 
+class RandomBackbone(FineTuned):
+    def __init__(self):
+        super().__init__()
+        self.backbone[0].reset_parameters()
+
+
+class RandomBuffer(FineTuned):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("projection", torch.randn(8, 8))
+
+
+class RandomTeacher(FineTuned):
+    def __init__(self):
+        super().__init__()
+        self.teacher = nn.Linear(8, 2).requires_grad_(False)
+
+    def on_train_start(self):
+        self.teacher.load_state_dict(self.head.state_dict())
+
+
 class Site(pl.LightningDataModule):
     def train_dataloader(self):
         x = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
@@ -140,6 +161,39 @@ def test_a_missing_trainable_array_is_an_error(module, kind, missing):
     reason = send_arrays(make_app(module), make_arrays(HEAD), kind).error.reason
     assert missing in reason
     assert "strict_loading" in reason
+
+
+@pytest.mark.parametrize(
+    ("module", "kind", "options", "name"),
+    [
+        (RandomBackbone, "train", {}, "backbone.0.weight"),
+        (RandomBackbone, "evaluate", {"seed": 0}, "backbone.0.weight"),
+        (RandomBuffer, "train", {"trainer": {"precision": "bf16-true"}}, "projection"),
+    ],
+)
+def test_random_frozen_arrays_are_an_error_unless_they_travel(module, kind, options, name):
+    def send_twice(arrays):
+        grid = LocalGrid({1: make_app(module, **options)})
+        read_reply_weights(send_arrays(grid, arrays))
+        return send_arrays(grid, arrays, kind, server_round=2)
+
+    assert f"frozen {name}" in send_twice(make_arrays(HEAD + STATISTICS)).error.reason
+    assert not send_twice(module().state_dict()).has_error()
+
+
+def make_module_of_round(_, config):
+    module = FineTuned()
+    module.backbone[0].bias.fill_(config["server-round"])
+    return module
+
+
+@pytest.mark.parametrize("module", [lambda _: FineTuned(), lambda _: RandomTeacher(), make_module_of_round])
+def test_frozen_arrays_may_be_loaded_copied_or_set_for_each_round(module):
+    grid = LocalGrid({1: client_app(module=module, datamodule=lambda _: Site())})
+    for server_round in (1, 2):
+        for kind in ("train", "evaluate"):
+            reply = send_arrays(grid, make_arrays(HEAD + STATISTICS), kind, server_round)
+            assert not reply.has_error(), reply.error.reason
 
 
 @pytest.mark.parametrize("buffers", ["send", "local"])
