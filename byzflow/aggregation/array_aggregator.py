@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from logging import getLogger
+from logging import WARNING, getLogger
 from typing import Any, ClassVar
 
 from byzflow.aggregation.choice import DEFAULT_NUM_ROUNDS
 from byzflow.aggregation.declared_sizes import check_sizes
 from byzflow.aggregation.model_origin import ModelOrigin
-from byzflow.aggregation.participation import MIN_ASKED
+from byzflow.aggregation.participation import MIN_ASKED, NO_MAJORITY
 from byzflow.aggregation.receiver import Receiver, Step
 from byzflow.aggregation.sent_updates import SentUpdates, describe_form, make_zero_update, make_zeros_of_form
 from byzflow.aggregation.tolerance import Tolerance
@@ -102,22 +102,36 @@ class ArrayAggregator(StoredPart):
         receiver = self.receiver
         rule = self.rule
         asked = len(senders)
-        if not receiver.round_index:
-            self._check_first_round(asked)
-        if rule.tolerates_fifth and not self.members.issuperset(senders):
-            self.members = self.members.union(senders)
+        members = self.members
+        if rule.tolerates_fifth and not members.issuperset(senders):
+            members = members.union(senders)
         known = len(receiver.effects) + sum(node not in receiver.effects for node in senders)
-        members = max(known, len(self.members), len(self.sizes or ()))
-        if rule.chooses_f:
-            receiver.choose_f(asked, members, DEFAULT_NUM_ROUNDS, min_f=receiver.f)  # a loop may omit its dropouts
-        prefix = f"round {receiver.round_index + 1}"
-        receiver.log.log_tolerance(rule, receiver.f, asked, members, DEFAULT_NUM_ROUNDS, prefix)
-        receiver.record_sampling(asked, members)
+        count = max(known, len(members), len(self.sizes or ()))
+        has_had_majority = receiver.round_index > 0 and receiver.f > 0  # then the others have only dropped out
+        if rule.chooses_f and count < MIN_ASKED and not has_had_majority:
+            self.tolerate_nobody()
+            receiver.log.log_once("no majority", WARNING, NO_MAJORITY)
+        elif rule.chooses_f:
+            if not receiver.round_index:
+                self._check_first_round(asked)
+            receiver.choose_f(asked, count, DEFAULT_NUM_ROUNDS, min_f=receiver.f)  # a loop may omit its dropouts
+            prefix = f"round {receiver.round_index + 1}"
+            receiver.log.log_tolerance(rule, receiver.f, asked, count, DEFAULT_NUM_ROUNDS, prefix)
+        self.members = members
+        receiver.record_sampling(asked, count)
+
+    def tolerate_nobody(self) -> None:
+        """Choose f = 0, for fewer than three members. Raises RowsError if the aggregator needs more even then."""
+        operator, f = self.rule.choose_operator(0)
+        if operator.min_senders >= MIN_ASKED:
+            raise RowsError(f"{operator} needs {operator.min_senders} senders: add senders, or {USE_AUTO}")
+        self.receiver.operator = operator
+        self.receiver.f = f
 
     def _check_first_round(self, asked: int) -> None:
         rule = self.rule
-        if rule.chooses_f and asked < MIN_ASKED:
-            raise RowsError(f"a minority needs at least {MIN_ASKED} senders, got {asked}: add senders")
+        if asked < MIN_ASKED:
+            raise RowsError(f"the first round needs {MIN_ASKED} of the senders in sizes, got {asked}: add senders")
         if rule.tolerates_fifth:
             operator, f = rule.choose_operator(rule.choose_f(asked, asked, DEFAULT_NUM_ROUNDS))
             if asked < (required := rule.count_required(f)):

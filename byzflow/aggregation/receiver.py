@@ -184,7 +184,7 @@ class Receiver:
     def _aggregate(self, updates: RoundUpdates, statistics: RunningStatistics) -> Aggregation:
         """Call the aggregator. If it raises f, the rest of the round uses that."""
         loss_calls = LossCalls(self)
-        if self.server_loss is None or not updates.senders:
+        if self.server_loss is None or not updates.senders or not self.operator.needs_server_loss:
             extras = self.collect_extras(updates.senders)
         else:
             extras = self._prepare_validation(updates, statistics, loss_calls)
@@ -221,7 +221,7 @@ class Receiver:
         extras = state_to_extras(state, senders)
         if server_loss is not None:
             extras[SERVER_LOSS] = self.loss_check.wrap_loss(server_loss, self.operator)
-        if self.max_validated is not None:
+        if self.max_validated is not None and MAX_VALIDATED in self.operator.accepts:
             extras[MAX_VALIDATED] = self.max_validated
         if self.trusted and TRUSTED in self.operator.accepts:
             extras[TRUSTED] = [node in self.trusted for node in senders]

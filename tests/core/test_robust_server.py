@@ -266,3 +266,42 @@ def test_a_constant_loss_excludes_nobody(loss):
     outcome = run_rounds(byzflow.RobustServer(f=2, server_loss=lambda step: loss), range(6))[-1]
     assert not outcome.excluded
     assert np.isfinite(outcome.value["bias"].numpy()).all()
+
+
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("resumes", [False, True])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"trusted_nodes": [0]}, {"server_loss": lambda step: step.square().sum(), "max_validated": 3}],
+    ids=["default", "trust", "validation"],
+)
+def test_fewer_than_three_senders_get_the_mean_until_a_third_joins(count, resumes, options, caplog):
+    server = byzflow.RobustServer(**options)
+
+    def aggregate(*values):
+        nonlocal server
+        value = server.aggregate({sender: torch.full((4,), value) for sender, value in enumerate(values)}).value
+        if resumes:
+            state, server = server.state_dict(), byzflow.RobustServer(**options)
+            server.load_state_dict(state)
+        return value[0].item()
+
+    for _ in range(2):
+        assert aggregate(*[1.0, 99.0][:count]) == [1, 50][count - 1]
+    assert "no faulty one is tolerated" in caplog.text
+    assert abs(aggregate(1.0, 999.0, 1.0)) < 5
+    assert abs(aggregate(1.0, 999.0)) < 5  # a dropout does not lower f
+
+
+def test_two_answers_of_three_members_or_with_a_given_f_stay_protected():
+    updates = {0: torch.ones(4), 1: torch.full((4,), 999.0)}
+    assert byzflow.RobustServer().aggregate(updates | {2: None}).value.max() < 5
+    assert byzflow.RobustServer(f=1).aggregate(updates).value.max() < 5
+
+
+def test_two_senders_keep_their_sizes_and_a_named_rule():
+    updates = {0: torch.zeros(1), 1: torch.full((1,), 4.0)}
+    assert byzflow.RobustServer(sizes={0: 1, 1: 3}).aggregate(updates).value == 3
+    assert byzflow.RobustServer("trimmed_mean").aggregate(updates).value == 2
+    with pytest.raises(RowsError, match="needs 3 senders"):
+        byzflow.RobustServer("krum").aggregate(updates)

@@ -148,8 +148,9 @@ def test_a_run_of_0_7_takes_todays_rule_and_tolerates_any_minority(caplog):
 def test_mistakes_are_refused():
     with pytest.raises(SpecError, match="needs f"):
         byzflow.RobustServer("nnm(f=2) | auto", server_loss=torch.sum)
-    with pytest.raises(RowsError, match=r"least 3.*got 2"):
-        byzflow.RobustServer(server_loss=torch.sum).aggregate(dict.fromkeys("ab", torch.ones(2)))
+    server = byzflow.RobustServer(server_loss=torch.sum, sizes=dict.fromkeys("abc", 1))
+    with pytest.raises(RowsError, match=r"needs 3.*got 2"):
+        server.aggregate(dict.fromkeys("ab", torch.ones(2)))
 
 
 @pytest.mark.slow

@@ -186,7 +186,7 @@ def test_another_setup_is_refused_with_its_cause(odd, cause, caplog):
         ({"peers": "127.0.0.1:1"}, "peers must"),
         ({"peers": ["127.0.0.1:1", "127.0.0.1"]}, r"peers\[1\]"),
         ({"peers": ["127.0.0.1:1"] * 3}, "twice"),
-        ({"peers": ["127.0.0.1:1", "127.0.0.1:2"]}, "f=1 needs 3.*f=0"),
+        ({"peers": ["127.0.0.1:1", "127.0.0.1:2"], "f": 1}, "f=1 needs 3.*f=0"),
         ({"peers": ["127.0.0.1:1", "127.0.0.1:2", "peer.invalid:3"]}, "peer.invalid.*keys"),
         ({"bind_host": "0.0.0.0"}, "0.0.0.0.*keys"),
         ({"index": 3}, "index.*got 3"),

@@ -168,6 +168,16 @@ def test_messages_advise_only_the_options_of_a_peer(caplog):
     assert not any(word in caplog.text for word in ("server", "config file", "trusted_nodes"))
 
 
+@pytest.mark.parametrize(("sizes", "share"), [(None, 0.5), ([1, 3], 0.75)])
+def test_two_peers_without_f_get_the_mean(sizes, share, caplog):
+    module = ModuleState(make_model())
+    start = module.read()
+    trained = {0: start, 1: start._replace(parameters=start.parameters + 1)}
+    mixed, _ = make_mixer(MixOptions(sizes=sizes), 2).mix(module, Received(0, 0, start, trained, (), ()))
+    torch.testing.assert_close(mixed.parameters, start.parameters + share)
+    assert "no faulty one is tolerated" in caplog.text
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [
