@@ -174,6 +174,17 @@ def test_a_part_of_the_model_does_not_end_a_run_with_a_vector_for_each_client(na
     assert "another part of the model" in strategy.audit[-1].rejected[0].reason
 
 
+@pytest.mark.parametrize("partial", [(3, 4), (2, 3, 4), range(5)], ids=["two", "most", "all"])
+def test_more_than_f_parts_that_a_vector_for_each_client_cannot_hold_are_refused(partial: Any) -> None:
+    def leave_out_bias_after_first_round(sent: dict[str, np.ndarray], place: int) -> dict[str, np.ndarray]:
+        is_partial = place in partial and len(strategy.audit) > 0
+        return {name: sent[name] + 1 for name in (("embedding",) if is_partial else ("embedding", "bias"))}
+
+    strategy = make_robust_fedavg(SumUpdates(f=1), tied={})
+    with pytest.raises(FederationError, match=r"sum_updates.*other arrays.*send the same arrays"):
+        train_model(strategy, leave_out_bias_after_first_round, rounds=3)
+
+
 def test_a_client_without_the_number_of_its_examples_is_no_suspect() -> None:
     strategy = make_robust_fedavg("median", exclude_after=1)
     train_model(strategy, increment_embedding_and_bias, without_examples=(2,))

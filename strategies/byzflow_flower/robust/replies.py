@@ -156,8 +156,11 @@ def _parse_replies(
 
 def _may_need_same_arrays(operator: byzflow.Operator) -> bool:
     """Return whether the aggregator gets a vector, or keeps one for each client, that may have the model's layout."""
-    if operator.vector_names:
-        return True
+    return bool(operator.vector_names) or keeps_client_vectors(operator)
+
+
+def keeps_client_vectors(operator: byzflow.Operator) -> bool:
+    """Return whether the aggregator keeps a vector for each client that may not suit another part of the model."""
     if operator.needs_server_loss:  # it gets whole models
         return False
     vectors = {name for name, part in get_sender_state(operator).items() if part.is_vector}

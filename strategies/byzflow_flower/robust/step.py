@@ -27,7 +27,7 @@ from byzflow.common.attributes import StoredPart
 from byzflow.common.name_lists import join_names
 from byzflow.engine.result import Aggregation
 from byzflow.engine.screening import ScreenedMixing
-from byzflow.errors import FederationError
+from byzflow.errors import ByzflowError, FederationError, RowsError
 from byzflow.registry.auto import skip_filters
 from byzflow.verdicts.hosts import FLOWER, RoundHost
 from byzflow.verdicts.rounds import MAX_NAMES
@@ -42,7 +42,7 @@ from byzflow_flower.robust.observation import observe_replies, read_loss
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.parts import SERVER, aggregate_parts
 from byzflow_flower.robust.privacy import ServerNoise
-from byzflow_flower.robust.replies import NO_REPLY, Reply
+from byzflow_flower.robust.replies import NO_REPLY, Reply, keeps_client_vectors
 from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.update_loss import UpdateLoss, choose_array_f
@@ -143,6 +143,25 @@ class RoundAggregator(StoredPart):
         for name, values in result.statistics.items():
             result.restore_common(name, values)
         return result
+
+    def raise_if_parts_differ(self, replies: Sequence[Reply], error: Exception) -> None:
+        """Explain a plugin's error if its vectors may have the length of another part of the model.
+
+        More than f such replies are the app's design, which ends the run. Fewer only cost this round.
+        """
+        operator = self.receiver.operator
+        if not keeps_client_vectors(operator) or not self._usual_arrays:  # the first round has no vectors yet
+            return
+        differing = sum(reply.arrays.keys() != self._usual_arrays for reply in replies)
+        if not differing:
+            return
+        problem = (
+            f"{operator} keeps one vector for each client, and failed on {differing} replies with other arrays than "
+            f"the usual ones ({type(error).__name__}: {error})"
+        )
+        if differing <= self.receiver.f:
+            raise RowsError(problem) from error
+        raise FederationError(f"{problem}: let all clients send the same arrays, or use 'auto'") from error
 
     def _report_incomplete_replies(self, replies: Sequence[Reply]) -> dict[int, str]:
         """Return a fact on each node that lacks a usual array which others still send, and log it once."""
@@ -278,9 +297,15 @@ class _Replies(RoundUpdates):
     def _aggregate_consistently(self, extras: dict[str, Any]) -> Aggregation:
         host = self._host
         aggregate = partial(aggregate_parts, host.receiver, host.participants, self._model.origin, self._replies)
-        if SERVER_LOSS not in extras:
+        if SERVER_LOSS in extras:
+            return self.call_with_loss(lambda loss: aggregate(extras | {SERVER_LOSS: loss}), extras[SERVER_LOSS])
+        try:
             return aggregate(extras)
-        return self.call_with_loss(lambda loss: aggregate(extras | {SERVER_LOSS: loss}), extras[SERVER_LOSS])
+        except ByzflowError:
+            raise
+        except Exception as error:
+            host.raise_if_parts_differ(self._replies, error)
+            raise
 
 
 def _compute_server_update(
