@@ -70,6 +70,7 @@ TRAININGS_BY_RULE = {
         RampScenario(10.0, curvature=2.2, rounds=12),
         TrainingSetup("sign", n=5, f=1, alpha=100.0, lr=1.0, rounds=10, batch_size=64),
         TrainingSetup("sign", n=5, f=1, alpha=100.0, lr=1.1, rounds=10, batch_size=64),
+        TrainingSetup("sign", n=5, f=1, lr=0.02, rounds=10),
         RampScenario(0.3, curvature=0.03),
         RampScenario(2.0, curvature=4.0),
         RampScenario(-0.04, curvature=0.1, faulty=2, is_group=True),

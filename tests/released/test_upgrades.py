@@ -39,6 +39,7 @@ from tests.packaging.temporary_plugins import (
     temp_site_packages,  # noqa: F401 (a fixture)
 )
 from tests.released.releases import FOLDER, import_program
+from tests.released.template.meanings import flower_tools
 
 
 def invoke_cli(*words: str) -> str:
@@ -297,3 +298,27 @@ def test_an_argument_that_names_no_rows_stays_as_it_is_beside_nan() -> None:
 
     assert MeanWithoutRowNumbers()(ROWS, layers=[0, 2]).item() == 6
     assert aggregate_round(MeanWithoutRowNumbers(), ROWS, extras={"layers": [0, 2]}).value.item() == 6
+
+
+# The privacy budget of a run that continues with another rule
+
+
+@pytest.mark.medium
+def test_a_run_of_0_15_keeps_its_privacy_budget_with_the_default_rule(working_folder) -> None:
+    """The stored run has three rounds, and names its rule. A rule other than that or "auto" is refused."""
+    from flwr.serverapp import NeighboringRelation, PrivacyConfig, RdpAccountant, SamplingMethod
+    from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping
+
+    def train_to_round_four(checkpoint: str) -> Robust:
+        config = PrivacyConfig(1e-5, 5, NeighboringRelation.ADD_OR_REMOVE_ONE, SamplingMethod.NO_AMPLIFICATION)
+        plain = FedAvg(fraction_evaluate=0.0, min_available_nodes=5, min_train_nodes=5)
+        private = DifferentialPrivacyServerSideFixedClipping(plain, 4.0, 1.0, 5, accountant=RdpAccountant(config))
+        strategy = Robust(private, checkpoint=checkpoint)
+        flower_tools.start(strategy, rounds=4)
+        return strategy
+
+    shutil.copytree(FOLDER / "0.15.0/meanings/stored_states/private", "stored")
+    resumed = train_to_round_four("stored")
+    assert [audit.server_round for audit in resumed.audit] == [4]
+    assert resumed.privacy_spent().epsilon == pytest.approx(train_to_round_four("new").privacy_spent().epsilon)
+    assert resumed.privacy_spent().epsilon == pytest.approx(2.165716)  # as 0.15 has after four rounds
