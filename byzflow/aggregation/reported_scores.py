@@ -2,10 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from byzflow.aggregation.participation import cap_weights
+
+
+def summarize_scores(scores: Sequence[float], counts: Sequence[float], f: int) -> float:
+    """Return the clipped mean of the scores that participants report, weighted by their capped numbers of examples.
+
+    Whatever f participants report, it lies between the scores of the others. The `counts` must be finite.
+    """
+    weights = cap_counts(np.maximum(counts, 1), f)
+    return float(compute_clipped_mean([[score] for score in scores], weights, f)[0])
 
 
 @np.errstate(all="ignore")

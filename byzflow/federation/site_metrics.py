@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from statistics import fmean
 from typing import Any
 
-from byzflow.aggregation.reported_scores import cap_counts, compute_clipped_mean
+from byzflow.aggregation.reported_scores import summarize_scores
 from byzflow.common.metric_names import compute_sort_key, is_unit_interval_metric
 from byzflow.peers.network.messages import NodeId
 
@@ -91,8 +91,8 @@ def summarize_sites(sites: SiteMetrics, f: int) -> dict[str, float]:
     for name in dict.fromkeys(name for metrics in sites.values() for name in metrics if name != SAMPLES):
         reports = [metrics for metrics in sites.values() if name in metrics]
         if len(reports) > 2 * f:
-            counts = cap_counts([max(metrics.get(SAMPLES, 1), 1) for metrics in reports], f)
-            summary[name] = compute_clipped_mean([[metrics[name]] for metrics in reports], counts, f).item()
+            counts = [metrics.get(SAMPLES, 1) for metrics in reports]
+            summary[name] = summarize_scores([metrics[name] for metrics in reports], counts, f)
     return summary
 
 

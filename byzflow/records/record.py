@@ -70,7 +70,7 @@ class RoundRecord:
     seconds: float
     connected: tuple[NodeId, ...]
     metrics: Mapping[str, float] = field(default_factory=dict)
-    """Medians over the nodes that evaluated."""
+    """The clipped mean over the nodes' own test data, or the median over nodes that share a test set."""
     weights: Mapping[NodeId, float] = field(default_factory=dict)
     """The weight of each node's vector in the aggregate."""
     rejected: Mapping[NodeId, str] = field(default_factory=dict)

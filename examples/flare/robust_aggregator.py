@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import math
+import sys
 from collections import defaultdict
 from numbers import Real
-from statistics import median
 from typing import Any
 
-from nvflare.app_common.abstract.fl_model import FLModel, ParamsType
+from nvflare.app_common.abstract.fl_model import FLModel, MetaKey, ParamsType
 from nvflare.app_common.aggregators.model_aggregator import ModelAggregator
 
 import byzflow
+from byzflow.aggregation.reported_scores import summarize_scores
 
 
 class RobustAggregator(ModelAggregator):
@@ -25,30 +25,42 @@ class RobustAggregator(ModelAggregator):
         self._server = byzflow.RobustServer(aggregator, f, audit_file=audit_file)
         self._updates: dict[str, Any] = {}
         self._metrics: dict[str, dict[str, Any]] = {}
+        self._steps: dict[str, float] = {}
 
     def accept_model(self, model: FLModel) -> None:
         """Keep a site's update and metrics. A whole model counts as no reply."""
         is_update = model.params_type == ParamsType.DIFF
         self._updates[model.meta["client_name"]] = model.params if is_update else None
         self._metrics[model.meta["client_name"]] = model.metrics or {}
+        steps = model.meta.get(MetaKey.NUM_STEPS_CURRENT_ROUND)
+        self._steps[model.meta["client_name"]] = float(steps) if _is_number(steps) else 1.0
 
     def aggregate_model(self) -> FLModel:
         """Return the robust mean of this round's updates, with the metrics by which FLARE stops and saves a model."""
         outcome = self._server.aggregate(self._updates)
-        metrics = self._compute_medians()
+        metrics = self._summarize_metrics()
         self.reset_stats()
         return FLModel(params_type=ParamsType.DIFF, params=outcome.value, metrics=metrics or None)
 
-    def _compute_medians(self) -> dict[str, float]:
-        """Return each metric that more than 2f sites report, so that f of them cannot decide it."""
-        columns = defaultdict(list)
-        for metrics in self._metrics.values():
+    def _summarize_metrics(self) -> dict[str, float]:
+        """Return the clipped mean of each metric that more than 2f sites report, so that f of them cannot decide it."""
+        columns: dict[str, dict[str, float]] = defaultdict(dict)
+        for site, metrics in self._metrics.items():
             for name, value in metrics.items():
-                if isinstance(value, Real) and abs(value) < math.inf:
-                    columns[name].append(value)
-        return {name: median(values) for name, values in columns.items() if len(values) > 2 * self.f}
+                if _is_number(value):
+                    columns[name][site] = float(value)
+        return {
+            name: summarize_scores(list(scores.values()), [self._steps[site] for site in scores], self.f)
+            for name, scores in columns.items()
+            if len(scores) > 2 * self.f
+        }
 
     def reset_stats(self) -> None:
         """Forget this round's updates. The server keeps its evidence on each site."""
         self._updates = {}
         self._metrics = {}
+        self._steps = {}
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, Real) and -sys.float_info.max <= value <= sys.float_info.max

@@ -12,8 +12,10 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+import torch
 from click.testing import CliRunner
 
+from byzflow import Federation, LearnerNode
 from byzflow.cli import group
 from byzflow.experiments.run_page import render_run_page
 from byzflow.federation.processes.process_roles import Server, Worker
@@ -184,3 +186,17 @@ def test_new_columns_follow_the_old_ones_and_a_resumed_table_keeps_its_own(tmp_p
     ]
     assert write_reports(2, replace(measured, round=2, metrics={"loss": 1.0, "new": 1.0}))[:3] == rows
     assert [file.name for file in tmp_path.iterdir()] == ["rounds.csv"]
+
+
+@pytest.mark.parametrize("topology", ["star", "complete"])
+@pytest.mark.parametrize("f", [None, 0])
+def test_a_federation_reports_the_mean_over_own_test_sets(topology, f):
+    """The model is wrong for all samples of two sites, which the median site does not show."""
+    x, y = torch.from_numpy(X), torch.from_numpy(Y)
+    torch.manual_seed(0)
+    nodes = []
+    for site, count in enumerate([40, 40, 40, 30, 30]):
+        labels = y[:count] if site < 3 else 1 - y[:count]
+        nodes.append(LearnerNode(torch.nn.Linear(4, 2), (x, y), lr=1.0, test=(x[:count], labels), seed=site))
+    history = Federation(nodes, topology, f=f, begin="copy").train(rounds=10)
+    assert history[-1].metrics["accuracy"] == pytest.approx(120 / 180, abs=0.04)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from logging import getLogger
 from typing import Any
 
+from byzflow.aggregation.choice import count_fifth
 from byzflow.aggregation.participation import LogBackoff, find_common_rejection
+from byzflow.aggregation.reported_scores import summarize_scores
 from byzflow.common.metric_names import compute_metric_median
 from byzflow.common.name_lists import join_names
 from byzflow.errors import FederationError, InvalidRun
@@ -24,6 +27,7 @@ from byzflow.peers.network.messages import NodeId
 log = getLogger("byzflow")
 BRIEF_METHOD = "evaluate_briefly"
 BUFFERS_METHOD = "evaluate_with_buffers"
+TEST_METHOD = "describe_test"
 # Under attack, a rule such as fltrust may find no result in a single round.
 MAX_FAILED_FIRST_ROUNDS = 3
 MISSING_ADVICE = "a longer deadline or more nodes help"
@@ -162,15 +166,47 @@ class Observer:
     async def _collect_metrics(
         self, alive: Sequence[Member], number: int, events: Sequence[NodeEvent]
     ) -> dict[str, float]:
-        """Return the median of each metric over the honest nodes that evaluate."""
+        """Return one value for each metric of the honest nodes that evaluate.
+
+        Scores of different test data get their clipped mean. Peers on the same data differ only in their models, and
+        the median model stands for them.
+        """
         evaluators = [m for m in alive if not m.byzantine and {"eval", "test"} & set(m.role.split("-"))]
         buffers = await self._fetch_saved_buffers(evaluators, number, events) if self.scores_saved_model else {}
-        requests = (self._evaluate(m, number, buffers) for m in evaluators if has_method(m.node, "evaluate"))
-        series: dict[str, list[float]] = {}
-        for answer in await asyncio.gather(*requests):
+        evaluators = [member for member in evaluators if has_method(member.node, "evaluate")]
+        answers = await asyncio.gather(*(self._evaluate(member, number, buffers) for member in evaluators))
+        series: dict[str, dict[NodeId, float]] = {}
+        for member, answer in zip(evaluators, answers, strict=True):
             for name, value in _extract_metrics(answer).items():
-                series.setdefault(name, []).append(value)
-        return {name: compute_metric_median(name, values) for name, values in series.items()}
+                series.setdefault(name, {})[member.id] = value
+        metrics = {name: compute_metric_median(name, values.values()) for name, values in series.items()}
+        differing = [name for name, values in series.items() if len(set(values.values())) > 1]
+        if not differing:
+            return metrics
+        descriptions = await asyncio.gather(*(self._describe_test(member, number) for member in evaluators))
+        tests = {member.id: test for member, test in zip(evaluators, descriptions, strict=True)}
+        for name in differing:
+            scores = {node: value for node, value in series[name].items() if not math.isnan(value)}
+            has_own_data = len({tests[node] for node in scores}) > 1
+            if self._state.run.centre is not None:  # all have one model, so only unknown data can explain the scores
+                has_own_data |= not any(tests[node][1] for node in scores)
+            if has_own_data and not math.isnan(metrics[name]):  # else most nodes have no score
+                counts = [tests[node][0] for node in scores]
+                metrics[name] = summarize_scores(list(scores.values()), counts, self._choose_score_f(len(scores)))
+        return metrics
+
+    async def _describe_test(self, member: Member, number: int) -> tuple[int, float]:
+        answer = None
+        if has_method(member.node, TEST_METHOD):
+            answer = await self._state.supervisor.call_method(member, TEST_METHOD, number)
+        samples, checksum = answer or (1, 0.0)
+        return samples, checksum
+
+    def _choose_score_f(self, count: int) -> int:
+        """Simulated attackers report no score. With validation, the largest minority would leave only the median."""
+        state = self._state
+        f = max(state.run.f - len(state.accomplices), 0)
+        return min(f, count_fifth(count)) if state.operator.needs_server_loss else f
 
     async def _fetch_saved_buffers(
         self, evaluators: Sequence[Member], number: int, events: Sequence[NodeEvent]
