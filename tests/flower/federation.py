@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import Result, Strategy
 
@@ -117,3 +117,8 @@ def make_grid_from_update(update: Update, n: int = 5, without_examples: tuple[in
         return Message(RecordDict({"arrays": new, "metrics": metrics}), reply_to=message)
 
     return LocalGrid(dict.fromkeys(range(n), app))
+
+
+def begin_round(strategy, grid, number):
+    """Return the replies of a round that is not yet aggregated."""
+    return list(grid.send_and_receive(strategy.configure_train(number, make_initial_model(), ConfigRecord(), grid)))

@@ -1,5 +1,6 @@
 """Clients that compute the validation loss."""
 
+import copy
 import math
 import pickle
 import random
@@ -17,7 +18,14 @@ import byzflow
 from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow_flower import ClientLoss, LocalGrid, Robust, legacy, mods
 from byzflow_flower.robust import waiting
-from tests.flower.federation import make_client, make_initial_model, measure_target_distance, run_strategy, to_numpy
+from tests.flower.federation import (
+    begin_round,
+    make_client,
+    make_initial_model,
+    measure_target_distance,
+    run_strategy,
+    to_numpy,
+)
 
 pytestmark = pytest.mark.medium
 
@@ -223,3 +231,21 @@ def wrap_with_server_noise(strategy):
 def test_a_mistake_is_an_error(make_strategy, error, text):
     with pytest.raises(error, match=text):
         run_strategy(make_strategy(), AttackedValidatorGrid())
+
+
+@pytest.mark.parametrize("number", [1, 5])
+def test_a_copy_within_a_round_ends_it_without_validators(number, caplog):
+    strategy, grid = make_robust_with_client_loss(), AttackedValidatorGrid()
+    if number > 1:
+        strategy.start(grid, make_initial_model(), number - 1, evaluate_config=ConfigRecord({"batch": 7}))
+    replies = begin_round(strategy, grid, number)
+    for other in pickle.loads(pickle.dumps(strategy)), copy.deepcopy(strategy):
+        caplog.clear()
+        grid.configs.clear()
+        arrays, _ = other.aggregate_train(number, copy.deepcopy(replies))
+        assert arrays
+        assert not grid.configs
+        assert f"round {number}: a validator of ClientLoss failed" in caplog.text
+        assert number == 1 or other.audit[-1].weights[1] == 0  # the attacker stays excluded
+        other.aggregate_train(number + 1, begin_round(other, grid, number + 1))
+        assert {config.get("batch") for config in grid.configs} == {7 if number > 1 else None}

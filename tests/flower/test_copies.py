@@ -3,6 +3,7 @@
 import copy
 import pickle
 
+import numpy as np
 import pytest
 from flwr.server.strategy import FedAvg as OlderFedAvg
 from flwr.serverapp.strategy import FedAvg
@@ -12,7 +13,15 @@ from byzflow import GossipPeer, RobustServer
 from byzflow_flower import Robust, legacy
 from byzflow_flower.robust.strategy import get_run
 from byzflow_lightning import RobustGossip
-from tests.flower.federation import make_grid, make_initial_model
+from tests.flower.federation import begin_round, make_grid, make_initial_model, to_numpy
+from tests.flower.private_strategies import (
+    FIXED_CLIPPING_SIDES,
+    ZERO_MODEL,
+    make_dp_strategy_with_accountant,
+    needs_accountant,
+    run_round_with_fixed_noise,
+    wrap_with_dp_clipping,
+)
 
 PEERS = ["127.0.0.1:9000", "127.0.0.1:9001", "127.0.0.1:9002"]
 
@@ -64,3 +73,35 @@ def test_a_strategy_is_copied_after_a_grid_has_hashed_its_messages():
     strategy.start(make_grid(), make_initial_model(), 2)
     assert all(message.object_id for message in get_run(strategy).nodes.requests)  # as a SuperLink's grid does
     assert [len(other.audit) for other in make_copies(strategy)] == [2] * 3
+
+
+def make_deep_copies(original):
+    return make_copies(original)[:2]
+
+
+@pytest.mark.parametrize("has_accountant", [False, pytest.param(True, marks=needs_accountant)])
+def test_copies_of_a_private_round_add_different_noise(has_accountant):
+    wrapper = wrap_with_dp_clipping("ServerSideFixed", FedAvg(), n=5)
+    strategy = Robust(make_dp_strategy_with_accountant(n=5) if has_accountant else wrapper)
+    replies = begin_round(strategy, make_grid(5), 1)
+    models = set()
+    for other in (*make_deep_copies(strategy), strategy):
+        np.random.seed(0)
+        arrays, _ = other.aggregate_train(1, copy.deepcopy(replies))
+        models.add(b"".join(array.tobytes() for array in to_numpy(arrays).values()))
+        assert not has_accountant or other.strategy.accountant.num_releases == 1
+    assert len(models) == 3
+
+
+@needs_accountant
+@pytest.mark.parametrize("side", FIXED_CLIPPING_SIDES)
+def test_a_copy_keeps_the_spent_epsilon(side):
+    strategy = Robust(make_dp_strategy_with_accountant(side, n=5, max_epsilon=2.0))
+    accountant = strategy.strategy.accountant
+    run_round_with_fixed_noise(strategy, [ZERO_MODEL] * 5, ZERO_MODEL)
+    for other in make_deep_copies(strategy):
+        own = other.strategy.accountant
+        assert own is not accountant
+        assert (own.state_dict(), own.get_privacy_spent()) == (accountant.state_dict(), accountant.get_privacy_spent())
+        run_round_with_fixed_noise(other, [ZERO_MODEL] * 5, ZERO_MODEL)
+        assert (own.num_releases, accountant.num_releases) == (2, 1)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import KW_ONLY, dataclass
 from logging import getLogger
-from typing import Any
+from typing import Any, ClassVar
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
@@ -16,6 +16,7 @@ from flwr.serverapp import Grid
 from byzflow import Operator
 from byzflow.aggregation.round_updates import Result
 from byzflow.aggregation.server_loss import Loss
+from byzflow.common.attributes import StoredPart
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.common.name_lists import join_names
 from byzflow.engine.screening import ScreenedMixing
@@ -90,8 +91,10 @@ class _ValidatorsFailed(Exception):
     """Ends an aggregation, whose losses must all come from the same nodes. Its argument has the reason by node."""
 
 
-class Validators:
-    """The function that a `ClientLoss` stands for in one `Robust`."""
+class Validators(StoredPart):
+    """The function that a `ClientLoss` stands for in one `Robust`. A copy gets a grid only with its next round."""
+
+    STORED: ClassVar = {"config": "config", "timeout": "timeout", "round": "_number"}
 
     def __init__(self, settings: ClientLoss) -> None:
         self.settings = settings
@@ -100,6 +103,8 @@ class Validators:
         self.timeout: float = DEPLOYMENT_SECONDS
         self.absent: dict[int, str] = {}
         """The reason for each node that gets no more messages in this round."""
+        self._number = 0
+        self._grid: Any = None
         self._active: list[int] = []
         self._warned: set[int | None] = set()
 
@@ -144,8 +149,11 @@ class Validators:
 
     def repeat_until_consistent(self, aggregate: Callable[[Loss], Result], loss: Loss) -> Result:
         """Return the result of an aggregation in which no validator has failed. Each repetition has fewer of them."""
-        gone = set(self._active).difference(self._grid.get_node_ids())
-        self.absent |= dict.fromkeys(gone, "it is not connected")
+        if self._grid is None:
+            self._drop_nodes(dict.fromkeys(self.settings.nodes, "a copy of Robust has no grid until its next round"))
+        else:
+            gone = set(self._active).difference(self._grid.get_node_ids())
+            self.absent |= dict.fromkeys(gone, "it is not connected")
         while self._active:
             try:
                 return aggregate(loss)

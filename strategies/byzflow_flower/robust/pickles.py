@@ -8,6 +8,8 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
+import flwr.serverapp
+
 from byzflow.aggregation.receiver import Receiver
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.trail import AuditTrail
@@ -30,13 +32,17 @@ from byzflow_flower.robust.wrapping import is_older_api
 
 Plain = dict[str, Any]
 SIZES = {"declared": NodeSizes, **SIZES_BY_NAME}
-PRIVATE_CLASSES: tuple[type, ...] = RobustRun, type(DEFAULT_BUFFERS)
-"""Those of the attributes of a `Robust`."""
+RDP_ACCOUNTANT: Any = getattr(flwr.serverapp, "RdpAccountant", None)
+"""None with an older Flower. It holds modules, which Python cannot pickle."""
+PACKED_CLASSES: tuple[type, ...] = tuple(filter(None, (RobustRun, type(DEFAULT_BUFFERS), RDP_ACCOUNTANT)))
+"""Those of the private attributes of a `Robust`, and of its strategy's accountant."""
 
 
-def pack_part(part: object) -> tuple[str, Any]:
+def pack_part(part: Any) -> tuple[str, Any]:
     if isinstance(part, RobustRun):
         return "run", pack_run(part)
+    if type(part) is RDP_ACCOUNTANT:
+        return "accountant", {"arguments": {"config": part.config}, "state": part.state_dict()}
     return "default buffers", None
 
 
@@ -44,6 +50,10 @@ def unpack_part(kind: str, plain: Any) -> Any:
     """Return the plain data of 0.14 and 0.15 as they are, for `byzflow_flower.upgrade`."""
     if kind == "default buffers":
         return DEFAULT_BUFFERS
+    if kind == "accountant":
+        accountant = RDP_ACCOUNTANT(**plain["arguments"])
+        accountant.load_state_dict(plain["state"])
+        return accountant
     return unpack_run(plain) if "arguments" in plain else plain
 
 
@@ -107,6 +117,7 @@ def _get_parts(run: RobustRun) -> dict[str, Any]:
         "guard": run.wrapped.guard,
         "wrapped repeats": run.wrapped.repeats,
         "trail": run.trail,
+        "validators": host.validators,
     }
     return {key: part for key, part in parts.items() if part is not None}
 
