@@ -62,6 +62,13 @@ MIN_LOSS_SPREADS = 6.0
 # Above these cosines with the others' sum, its size explains why a sender differs from the typical one.
 MIN_LARGE_SUPPORT = -0.1
 MIN_SMALL_SUPPORT = 0.5
+# With skewed validation data, a healthy site may be the only harmful one for fewer rounds, or lag less.
+MIN_LONE_HARM_ROUNDS = 8
+MAX_LAGGING_COSINE_SHARE = 0.6  # of the median cosine
+# A lower cosine has its own tests, because another prevalence may explain it.
+MIN_LAGGING_COSINE = 0.1
+# Of the first validation loss. Nearer to the optimum, healthy sites lag too.
+MIN_REMAINING_LOSS_SHARE = 0.25
 
 USUAL_DECAY = 0.9
 MIN_SUSPECT_SCORE = 0.4  # three rounds in a row with strong evidence reach it
@@ -239,6 +246,7 @@ def judge_updates(
             update.is_trusted = node in trusted
             update.is_harmless = validation.latest is not None and node not in ratings.harmful
             update.exclusion = read_evidence(exclusions[node]) if node in exclusions else None
+            _confirm_lone_harm(update, validation, ratings)
             changes.track_level(state, changes.NORM, update.norm, update.length / max(update.size, 1 / MAX_MAGNITUDE))
             changes.track_level(state, changes.CONCENTRATION, concentration, concentration / median_concentration)
         changes.track_directions(states, comparison.scaled_rows)
@@ -363,6 +371,23 @@ def _mark_size_effects(
             update.may_differ_in_size = state["support"] > MIN_LARGE_SUPPORT
         elif largest > MAX_LENGTH * update.size:
             update.may_differ_in_size = state["support"] > MIN_SMALL_SUPPORT
+
+
+def _confirm_lone_harm(update: _Update, validation: LossReport, ratings: Ratings) -> None:
+    """Make the exclusion of the only harmful sender strong, if it has lasted and the update lags behind the progress.
+
+    Neither the size of the rise nor an opposed direction shows wrong labels in a slow training: each step is small,
+    and all sites still learn the same common part.
+    """
+    exclusion = update.exclusion
+    if exclusion is None or exclusion.source is not Source.VALIDATION or exclusion.rounds < MIN_LONE_HARM_ROUNDS:
+        return
+    if len(ratings.harmful) != 1 or validation.first is None or validation.latest is None:
+        return
+    is_learning = update.has_progress and validation.latest > MIN_REMAINING_LOSS_SHARE * validation.first
+    is_lagging = MIN_LAGGING_COSINE < update.cosine < MAX_LAGGING_COSINE_SHARE * update.median_cosine
+    if is_learning and is_lagging and not update.may_differ_in_size:
+        update.exclusion = exclusion._replace(strength=STRONG)
 
 
 def _mark_opponents(
