@@ -140,7 +140,8 @@ def test_residents_with_many_rows_stop_a_site(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("partition", ["iid", "column:file"])
 @pytest.mark.parametrize(
-    ("name", "spelling", "people"), [("resident", "Zqzq{}", 6), ("doctor", "zqzq{}", 2), ("x", "Zqzq{} Zqzq", 4)]
+    ("name", "spelling", "people"),
+    [("resident", "Zqzq{}", 6), ("doctor", "zqzq{}", 2), ("x", "Zqzq{} Zqzq", 4), ("agent", "Zqzq{} Zqzq", 2)],
 )
 def test_people_with_many_rows_enter_no_file_of_a_simulation(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, partition: str, name: str, spelling: str, people: int
@@ -167,6 +168,11 @@ def test_people_with_many_rows_enter_no_file_of_a_simulation(
         ("admission", ["Emergency Room", "Planned Surgery", "Day Case"]),
         ("seller", ["dealer", "private"]),
         ("education", ["High School", "Some College", "Trade School", "First Degree", "Higher Degree"]),
+        ("payment", ["Credit Card", "Debit Card", "Bank Transfer", "Gift Card", "Direct Debit"]),
+        ("destination", ["Sofia", "Rome", "Oslo", "Lisbon", "Vienna"]),
+        ("subject", ["maths", "physics", "history", "biology", "art"]),
+        ("referred_by", ["Family Doctor", "Self", "Hospital", "School", "Social Services"]),
+        ("type_of_customer", ["retail", "wholesale", "online", "corporate", "public"]),
     ],
 )
 def test_a_simulation_keeps_categories_that_only_resemble_people(tmp_path: Path, name: str, words: list[str]) -> None:

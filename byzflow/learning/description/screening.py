@@ -33,6 +33,7 @@ from byzflow.learning.readers.personal_columns import (
     FREE_TEXT,
     NUMBER_IDS,
     WORD_IDS,
+    clearly_lists_people,
     explain_by_name,
     explain_if_personal,
     has_contacts,
@@ -158,7 +159,7 @@ class Screen:
 
     def looks_like_people(self, name: str, column: Words) -> bool:
         """Return whether each word of a column may be a person, however many rows it has."""
-        return self._min_rows > 1 and len(column.words) >= MIN_LISTED_PEOPLE and lists_people(name, column)
+        return self._min_rows > 1 and len(column.words) >= MIN_LISTED_PEOPLE and clearly_lists_people(name, column)
 
     def list_rare_classes(self, labels: Words) -> set[str]:
         """Return the classes that too few people have."""

@@ -22,6 +22,7 @@ MIN_LONG_ID = 10_000
 MIN_SERIES_VALUES = 5  # fewer distinct numbers are codes of categories
 # `_PERSON` knows only a few first names.
 MIN_FIRST_NAME_SHARE = 0.1
+MIN_UNKNOWN_NAMES = 10  # fewer pairs of capitalized words are mostly categories, such as "Credit Card"
 
 # Names of columns, as words in lower case.
 _ROLE = "(pat|patient|subject|person|participant|customer|client|user|member|employee|student|case|record|account)"
@@ -39,6 +40,11 @@ _PEOPLE_NAME = re.compile(
     r"|buyer|seller|author|contact|child|pupil|teacher|tutor|worker|staff|manager|agent|operator|driver|courier|clerk"
     r"|cashier|technician|player|doctor|physician|clinician|surgeon|nurse|therapist|carer|caregiver|login|account"
     r"|bewohner|kunde|mitarbeiter|arzt)(s|en)?( name)?$|\bby$"
+)
+# These may also head categories: a subject may be maths, an agent a drug, and "paid by" cash.
+_PEOPLE_OR_THING_NAME = re.compile(
+    r"\b(subject|donor|owner|seller|contact|staff|agent|operator|driver|courier|carer|caregiver|account|by)s?$"
+    r"|\b(type|kind|class|category) of\b"
 )
 _THING_NAME = re.compile(
     r"\b(branch|town|village|place|location|area|zone|street|station|office|shop|outlet|plant|depot|route|company"
@@ -155,10 +161,29 @@ def lists_people(name: str, column: Words) -> bool:
         return True
     if _CATEGORY_NAME.search(words) or _THING_NAME.search(words):
         return False
-    spellings = [re.sub(r"[._]+(?=\w)", " ", word).title() for word in column.words]  # as in ANNA_BERG and anna.berg
-    if _measure_share(_PERSON, spellings) > MIN_FIRST_NAME_SHARE:
+    if _count_first_names(column) > MIN_FIRST_NAME_SHARE * len(column.words):
         return True
     return _measure_share(_FULL_NAME, column.words) > 0.5 or _measure_share(_PERSON_CODE, column.words) > 0.5
+
+
+def clearly_lists_people(name: str, column: Words) -> bool:
+    """Return whether `lists_people` has a reason that ordinary categories lack, such as "New York" or "Sofia"."""
+    if not lists_people(name, column):
+        return False
+    words = _split_name(name)
+    has_people_name = bool(is_person_name(name) or _PERSON_NAME.search(words) or _PEOPLE_NAME.search(words))
+    if has_people_name and not _PEOPLE_OR_THING_NAME.search(words):
+        return True
+    if _count_first_names(column) > 1 or _measure_share(_PERSON_CODE, column.words) > 0.5:
+        return True
+    if has_people_name:
+        return _measure_share(_FULL_NAME, column.words) > 0.9 or _measure_share(_CODE, column.words) > 0.5
+    return len(column.words) >= MIN_UNKNOWN_NAMES and _measure_share(_TWO_NAMES, column.words) > 0.9
+
+
+def _count_first_names(column: Words) -> int:
+    spellings = (re.sub(r"[._]+(?=\w)", " ", word).title() for word in column.words)  # as in ANNA_BERG and anna.berg
+    return sum(_PERSON.search(word) is not None for word in spellings)
 
 
 def _measure_share(pattern: re.Pattern[str], words: Sequence[str]) -> float:
@@ -200,7 +225,7 @@ def _is_spelt_like_ids(column: Words) -> bool:
     stems = Counter(re.sub(r"\d+$", "0", word) for word in column.words)
     if max(stems.values()) >= 20:  # a series, such as A1 to A20
         return True
-    if len(column.words) >= 10 and _match(_TWO_NAMES, column).mean() > 0.9:
+    if len(column.words) >= MIN_UNKNOWN_NAMES and _match(_TWO_NAMES, column).mean() > 0.9:
         return True
     return _is_usual(_match(_PERSON, column), column, 0.2) or _is_usual(_match(_CODE, column), column)
 
