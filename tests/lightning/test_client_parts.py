@@ -1,6 +1,7 @@
 """`client_app` with a frozen backbone: only the arrays that the server sends travel."""
 
 from copy import deepcopy
+from unittest import mock
 
 import lightning.pytorch as pl
 import pytest
@@ -10,7 +11,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
-from byzflow.errors import ModelError
+from byzflow.errors import FederationError, ModelError
 from tests.lightning.flower_clients import (
     ArrayRecord,
     FedAvg,
@@ -164,21 +165,27 @@ def test_a_missing_trainable_array_is_an_error(module, kind, missing):
 
 
 @pytest.mark.parametrize(
-    ("module", "kind", "options", "name"),
+    ("module", "options", "name"),
     [
-        (RandomBackbone, "train", {}, "backbone.0.weight"),
-        (RandomBackbone, "evaluate", {"seed": 0}, "backbone.0.weight"),
-        (RandomBuffer, "train", {"trainer": {"precision": "bf16-true"}}, "projection"),
+        (RandomBackbone, {}, "backbone.0.bias, backbone.0.weight"),
+        (RandomBackbone, {"seed": 0}, "backbone.0.bias, backbone.0.weight"),
+        (RandomBuffer, {"trainer": {"precision": "bf16-true"}}, "projection"),
     ],
 )
-def test_random_frozen_arrays_are_an_error_unless_they_travel(module, kind, options, name):
-    def send_twice(arrays):
-        grid = LocalGrid({1: make_app(module, **options)})
-        read_reply_weights(send_arrays(grid, arrays))
-        return send_arrays(grid, arrays, kind, server_round=2)
+def test_random_frozen_arrays_end_the_run_unless_they_travel(module, options, name):
+    grid = LocalGrid(dict.fromkeys([1, 2, 3], make_app(module, **options)))
+    with pytest.raises(FederationError, match=f"frozen {name} anew"):
+        Robust(FedAvg()).start(grid, collect_trained_arrays(module()), 1)
+    assert not send_arrays(make_app(module, **options), module().state_dict()).has_error()
 
-    assert f"frozen {name}" in send_twice(make_arrays(HEAD + STATISTICS)).error.reason
-    assert not send_twice(module().state_dict()).has_error()
+
+@pytest.mark.parametrize(("names", "count"), [(HEAD + STATISTICS, 3), (FineTuned().state_dict(), 2)])
+def test_only_the_first_training_with_unsent_arrays_builds_two_modules(names, count):
+    module = mock.Mock(side_effect=FineTuned)
+    grid = LocalGrid({1: make_app(module)})
+    for _ in range(2):
+        read_reply_weights(send_arrays(grid, make_arrays(names)))
+    assert module.call_count == count
 
 
 def make_module_of_round(_, config):
