@@ -216,6 +216,8 @@ def load_model(
     Raises ModelError if the file holds no model, or needs a module, and SpecError if the device is not there.
     Raises NewerFormat if only a later byzflow reads the file.
     """
+    if isinstance(module, type):
+        raise ModelError(f"module is the class {module.__name__}: pass an instance of it")
     arrays, states, metadata = _read_model_or_checkpoint(Path(path))
     description = None
     if DESCRIPTION in metadata:
@@ -284,6 +286,8 @@ def read_model_file(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
     """Return the arrays and the metadata of a model's file. Raises ModelError if it cannot be read, or NewerFormat."""
     from safetensors import SafetensorError, safe_open
 
+    if path.is_dir():
+        raise ModelError(f"{path} is a folder: pass one of its .safetensors files")
     try:
         with safe_open(path, framework="pt") as file:
             metadata = file.metadata() or {}

@@ -165,3 +165,10 @@ def test_a_state_without_a_model_and_a_damaged_one_are_refused(tmp_path):
     file.write_bytes(file.read_bytes()[:-1] + b"\0")
     with pytest.raises(ModelError, match="digest"):
         load_model(file, make_net())
+
+
+def test_a_folder_or_a_class_is_refused(tmp_path):
+    with pytest.raises(ModelError, match="is a folder"):
+        load_model(tmp_path)
+    with pytest.raises(ModelError, match="class Linear"):
+        load_model(tmp_path / "model.safetensors", torch.nn.Linear)

@@ -245,3 +245,5 @@ def test_the_first_model_has_the_trainable_arrays_and_the_statistics():
     assert collect_trained_arrays(FineTuned().bfloat16())["head.bias"].dtype == "float32"
     with pytest.raises(ModelError, match="no parameter that requires a gradient"):
         collect_trained_arrays(FineTuned().requires_grad_(False))
+    with pytest.raises(ModelError, match="class FineTuned"):
+        collect_trained_arrays(FineTuned)

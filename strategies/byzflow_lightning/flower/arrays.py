@@ -31,7 +31,7 @@ def collect_trained_arrays(module: nn.Module) -> ArrayRecord:
 
     Raises
     ------
-    ModelError : no parameter requires a gradient.
+    ModelError : no parameter requires a gradient, or `module` is a class.
 
     >>> from byzflow_lightning import collect_trained_arrays
     >>> from torch import nn
@@ -39,6 +39,8 @@ def collect_trained_arrays(module: nn.Module) -> ArrayRecord:
     >>> list(collect_trained_arrays(module))
     ['1.weight', '1.bias']
     """
+    if isinstance(module, type):
+        raise ModelError(f"module is the class {module.__name__}: pass an instance of it")
     trainable = set(list_trainable_names(module))
     if not trainable:
         raise ModelError(f"{type(module).__name__} has no parameter that requires a gradient: unfreeze or build some")

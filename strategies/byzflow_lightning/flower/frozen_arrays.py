@@ -9,10 +9,10 @@ import torch
 from flwr.app import ConfigRecord, Context
 from torch import Tensor, nn
 
+from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.common.name_lists import join_names
 from byzflow.common.partial_state import MAX_NAMES, list_trainable_names
 from byzflow.errors import ModelError
-from byzflow.learning.randomness import fork_global_rngs
 
 CHECKED_RECORD = "byzflow-frozen-checked"  # in the client's own state
 SAMPLE_SIZE = 64
