@@ -89,11 +89,9 @@ class ArrayAggregator(StoredPart):
                 sent = self._decode(ordered, origin.start)
         step, record = receiver.run_round(sent)
         value = self._encode(sent, step, record.problem)
-        self.course = {}
-        if origin is not None:
-            value, self.course = origin.finish_round(value, bool(record.excluded))
         self.last_value = value.copy() if isinstance(value, dict | list) else value  # the app may change its entries
         self.structure = sent.structure
+        self.course = {} if origin is None else origin.remember(value)
         sizes = dict(zip(senders, sent.list_sizes(senders), strict=False))
         return value, replace(record, connected=tuple(senders), sizes=sizes)
 

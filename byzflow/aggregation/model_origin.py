@@ -3,9 +3,6 @@
 One round cannot tell whole models from gradients that agree closely, so both get an origin at first. For gradients,
 that would exclude a healthy minority in the end, and a missing sender would repeat the last step. Their course differs:
 models drift on, and follow each result. Such gradients shrink, or only vary by noise.
-
-Gradients of large batches also drift, and no course shows whether they do so by themselves. So if the origin changes
-the result, the server repeats its last result once. Models then stay where they are, and gradients move on.
 """
 
 from __future__ import annotations
@@ -27,7 +24,6 @@ from byzflow.aggregation.whole_models import (
     can_shift,
     find_centre,
     is_near,
-    keep_finite,
     sample_rows,
     sketch_rows,
 )
@@ -38,18 +34,15 @@ from byzflow.rows import Rows
 log = getLogger("byzflow")
 Kind = Literal["models", "differences", "unknown"]
 PASS_START = "call aggregate(models, start=model), with the model that you sent"
-PASS_START_OR_ZEROS = f"{PASS_START}, or with zeros for differences"
 MAX_UNKNOWN_DISTANCE = 0.25  # relative; ordinary updates often agree within 0.3 to 0.5
 MIN_TELLING_COORDINATES = 16  # fewer can agree by chance
 CLEAR_COSINE = 0.5
 NOISE_COSINE = -0.2  # of two steps: about -0.4 for noise around one point, and 0 for a random walk
 MIN_TELLING_PULL = 0.5  # in distances of a usual input from the median; by chance, a mean lies nearer
-MAX_UNCHECKED_ERROR = 0.02  # the result's relative distance from the mean; below it, gradients lose little
-MIN_OWN_PROGRESS = 0.5  # of the step before a repeated result: about 0 for models, and 1 for gradients
 
 
 class ModelOrigin:
-    """The origin of one round. `memory` is from `finish_round` in the round before, or empty.
+    """The origin of one round. `memory` is the result of `remember` in the round before, or empty.
 
     Raises RowsError if too few updates are left to tell a model from a difference, and the result would depend on it.
     """
@@ -66,17 +59,12 @@ class ModelOrigin:
         self._can_shift = can_shift(aggregator, receiver.operator)
         self._kind: Kind = memory.get("kind", "unknown")
         self._seed: int | None = memory.get("seed")
-        self._has_repeated: bool = memory.get("has repeated", False)
-        self._moves_alone: bool = memory.get("moves alone", False)
         self._trace: dict[str, Any] = {}  # of this round, for the next one
-        self._steady_step: Floats | None = None  # of the median, if it continues the step before
         sample = sample_rows(sent.rows) if sent.has_rows else np.empty((0, 0))
         self._is_short = len(sample) < count_required_participants(receiver.operator, receiver.f)
-        self._sketches: dict[Any, Floats] = {}  # by sender
+        sketch = np.empty((0, 0))
         if not self._is_short and agree_closely(sample, receiver.f):  # ordinary gradients cost no further pass
-            rows = zip(sent.senders, self._sketch(sent.rows), strict=True)
-            self._sketches = {sender: row for sender, row in rows if np.isfinite(row).all()}
-        sketch = np.array(list(self._sketches.values()))
+            sketch = self._sketch(sent.rows)
         if len(sketch):
             self._observe(sketch)
         elif self._kind == "models" and not self._is_short:
@@ -91,24 +79,12 @@ class ModelOrigin:
         elif len(sketch):
             self.start = self._choose(sketch)
 
-    def finish_round(self, value: Any, has_exclusions: bool) -> tuple[Any, dict[str, Any]]:
-        """Return the result for this aggregate, and the next memory, as arrays and built-in types."""
+    def remember(self, value: Any) -> dict[str, Any]:
+        """Return the memory after a round with this result, as arrays and built-in types."""
         memory = {"kind": self._kind, **self._trace}
         if self._sent.has_rows and (self._trace or self._is_short):
-            [result] = self._sketch(self._sent.read_weights(value))
-            if np.isfinite(result).all():
+            for result in self._sketch(self._sent.read_weights(value)):  # none if it has overflowed
                 memory["result"] = result
-        step = self._steady_step
-        if step is not None and self._needs_check(memory.get("result"), has_exclusions):
-            self._has_repeated = True
-            value = self._sent.replace_weights(value, self.start)
-            memory["result"] = self._memory["result"]
-            memory["step"] = step
-            memory["positions"] = self._measure_positions(step)
-            line = "round %d: the last result is repeated once, to tell whole models from gradients: %s"
-            log.info(line, self._receiver.round_index + 1, PASS_START_OR_ZEROS)
-        memory["has repeated"] = self._has_repeated
-        memory["moves alone"] = self._moves_alone
         memory["seed"] = self._seed
         if self.start is not None:
             memory["last"] = pack_update(value)
@@ -118,26 +94,7 @@ class ModelOrigin:
                 level, effect = WARNING, f"in which {self._receiver.operator} may miss an attack"
             number = self._receiver.round_index + 1
             log.log(level, "round %d: the updates look like whole models, %s: %s", number, effect, PASS_START)
-        return value, memory
-
-    def _needs_check(self, result: Floats | None, has_exclusions: bool) -> bool:
-        """Return whether the last result is an origin that would harm gradients, and has not been checked yet."""
-        if self._has_repeated or self.start is None or "last" not in self._memory or result is None:
-            return False
-        mean = np.mean(list(self._sketches.values()), 0)
-        return has_exclusions or not is_near(result[None], mean, 0, MAX_UNCHECKED_ERROR)
-
-    def _measure_positions(self, step: Floats) -> dict[str, float]:
-        """Return how far each sender is along this step, in its length."""
-        return {repr(sender): float(row @ step / (step @ step)) for sender, row in self._sketches.items()}
-
-    def _has_moved_on(self) -> bool:
-        """Return whether most senders have continued the step. Each is compared with itself, so no minority decides."""
-        step = self._memory["step"]
-        before = self._memory["positions"]
-        now = self._measure_positions(step)
-        moved = sum(now[sender] - before[sender] > MIN_OWN_PROGRESS for sender in now.keys() & before.keys())
-        return bool(moved > max(self._receiver.f, len(now) // 2))
+        return memory
 
     @property
     def _limit(self) -> float:
@@ -145,7 +102,7 @@ class ModelOrigin:
 
     def _sketch(self, rows: Rows) -> Floats:
         if self._seed is None:  # no sender knows all inputs, and a run can be repeated
-            self._seed = zlib.crc32(keep_finite(sketch_rows(rows, 0)).tobytes())
+            self._seed = zlib.crc32(sketch_rows(rows, 0).tobytes())
         return sketch_rows(rows, self._seed)
 
     def _follows_result(self, sketch: Floats, limit: float) -> bool:
@@ -163,29 +120,19 @@ class ModelOrigin:
                 self._kind = "unknown"
             return
         self._trace["result before"] = memory["result"]
-        if "median" not in memory:
-            return
-        if "step" in memory:
-            self._moves_alone = self._has_moved_on()
-            if self._moves_alone:
-                self._kind = "differences"
+        if self._kind == "models" or "median" not in memory:
             return
         pull = np.linalg.norm(memory["result"] - memory["median"])
         if pull > MIN_TELLING_PULL * memory["spread"] and np.linalg.norm(median - memory["result"]) < pull / 2:
             self._kind = "models"  # a minority has moved the result, and the others have followed
-        if "result before" not in memory:
-            return
-        step = median - memory["median"]
-        persistence = _compute_cosine(step, memory["result"] - memory["result before"])
-        if persistence > CLEAR_COSINE:
-            self._steady_step = step
-        if self._kind == "models":
-            return
-        is_shrinking = _compute_cosine(step, memory["median"]) < -CLEAR_COSINE
-        if self._moves_alone or is_shrinking or persistence < NOISE_COSINE or not step.any():
-            self._kind = "differences"
-        elif persistence > CLEAR_COSINE and self._follows_result(sketch, MAX_UNKNOWN_DISTANCE):
-            self._kind = "models"
+        elif "result before" in memory:
+            step = median - memory["median"]
+            persistence = _compute_cosine(step, memory["result"] - memory["result before"])
+            is_shrinking = _compute_cosine(step, memory["median"]) < -CLEAR_COSINE
+            if is_shrinking or persistence < NOISE_COSINE or not step.any():
+                self._kind = "differences"
+            elif persistence > CLEAR_COSINE and self._follows_result(sketch, MAX_UNKNOWN_DISTANCE):
+                self._kind = "models"
 
     def _choose(self, sketch: Floats) -> Any:
         if "result" in self._memory and not self._follows_result(sketch, self._limit):
@@ -206,7 +153,7 @@ class ModelOrigin:
             if usable <= self._receiver.f:
                 raise RowsError(
                     f"{usable} updates are too few for f={self._receiver.f}, and the earlier ones may be whole models: "
-                    f"{PASS_START_OR_ZEROS}"
+                    f"{PASS_START}, or with zeros for differences"
                 )
         return self._sent.unpack_update(memory["last"])
 

@@ -197,10 +197,6 @@ class SentUpdates(RoundUpdates):
         reasons = [f"; from {node}: {reason}" for node, reason in self.rejected.items()]
         return sanitize_line(f"no update can be used{reasons[0] if reasons else ''}")
 
-    def replace_weights(self, update: Any, source: Any) -> Any:
-        """Return an update with the weights of another one. It keeps its buffers and counters."""
-        return self.restore_form(_read_update(update) | self._select_weights(_read_update(source)))
-
     def read_weights(self, update: Any) -> Rows:
         return Rows.of([self._select_weights(_read_update(update))])
 

@@ -41,12 +41,12 @@ def sample_rows(rows: Rows | Streamed) -> Floats:
     """Return the same coordinates of each row, (n, k), without the rows that have NaN or Inf there."""
     d = rows.layout.d
     count = min(d, SAMPLE_COORDINATES)
-    return keep_finite(rows.pick(torch.arange(count) * d // max(count, 1)).cpu().double().numpy())
+    return _keep_finite(rows.pick(torch.arange(count) * d // max(count, 1)).cpu().double().numpy())
 
 
 @create_on_cpu
 def sketch_rows(rows: Rows, seed: int) -> Floats:
-    """Return sums of all coordinates with random signs, (n, k).
+    """Return sums of all coordinates with random signs, (n, k), without the rows for which they are not finite.
 
     They keep lengths and angles. Unlike a sample, they show a small head beside a frozen backbone, and hide no change
     of a sender that lacks the seed.
@@ -62,10 +62,10 @@ def sketch_rows(rows: Rows, seed: int) -> Floats:
         end = first_bucket + length
         sketch += pad(tile, (first_bucket, -end % width)).view(rows.n, -1, width).sum(1)
         first_bucket = end % width
-    return sketch.numpy()
+    return _keep_finite(sketch.numpy())
 
 
-def keep_finite(rows: Floats) -> Floats:
+def _keep_finite(rows: Floats) -> Floats:
     finite: Floats = rows[np.isfinite(rows).all(1)]
     return finite
 

@@ -71,7 +71,7 @@ def test_models_with_their_start_give_the_result_of_differences(dtype, validates
 @pytest.mark.parametrize("validates", [False, True])
 def test_models_without_their_start_end_near_those_with_it(validates, caplog):
     model = train_with_robust_server("models", validates)
-    torch.testing.assert_close(model, train_with_robust_server("start", validates), rtol=0, atol=0.03)
+    torch.testing.assert_close(model, train_with_robust_server("start", validates), rtol=0, atol=0.02)
     torch.testing.assert_close(model, train_with_robust_server("models", validates, resumes=True), rtol=0, atol=0)
     assert "whole models" not in caplog.text
 
@@ -176,18 +176,14 @@ def test_gradients_that_look_like_models_keep_their_mean(course, attack, noise, 
     random, server = np.random.default_rng(0), byzflow.RobustServer()
     first, second, push = random.normal(size=(3, 200))
     last = np.zeros(200)
-    repeats = []
     for round in range(20):
         gradients = course(first, second, round) * random.normal(1, noise, (10, 200))
         gradients[:2] = attack(gradients[0], last, 2 * push / np.linalg.norm(push))
         outcome = server.aggregate(dict(enumerate(gradients)))
-        if np.array_equal(outcome.value, last):
-            repeats += [round, round + 1]
         last, honest = outcome.value, gradients[2:].mean(0)
-        if round not in (0, 10, *repeats):  # there, the last result is far, and so is an attacker that uses it
-            assert np.linalg.norm(last - honest) < (0.06 + noise / 2) * np.linalg.norm(honest)
+        if round not in (0, 10):  # there, the last result is far, and so is an attacker that starts from it
+            assert np.linalg.norm(last - honest) < (0.05 + noise / 2) * np.linalg.norm(honest)
         assert {*outcome.excluded, *outcome.suspects} <= {0, 1}
-    assert len(repeats) <= (0 if attack is ATTACKS["none"] else 2)
     assert "whole models" not in caplog.text
 
 
@@ -233,49 +229,6 @@ def test_a_healthy_minority_beside_gradients_that_agree_keeps_its_share(decay, m
         outcome = server.aggregate(dict(enumerate(decay**round * gradients)))
     np.testing.assert_allclose(outcome.value, decay**round * gradients.mean(0), atol=0.01)
     assert not byzflow.make_verdict(server).findings
-
-
-@pytest.mark.parametrize("resumes", [False, True])
-def test_a_healthy_minority_beside_gradients_that_drift_keeps_its_share(resumes):
-    """Gradient descent with large batches. Only two sites have the last class."""
-    torch.manual_seed(0)
-    centres = 0.6 * torch.randn(6, 20)
-    labels = [torch.randint(6 if site < 2 else 5, (2000,)) for site in range(10)]
-    sites = [(centres[y] + torch.randn(2000, 20), y) for y in labels]
-    net = nn.Sequential(nn.Linear(20, 16), nn.Tanh(), nn.Linear(16, 6))
-    server = byzflow.RobustServer()
-    for round in range(12):
-        losses = [nn.functional.cross_entropy(net(x), y) for x, y in sites]
-        gradients = [list(torch.autograd.grad(loss, list(net.parameters()))) for loss in losses]
-        outcome = server.aggregate(dict(enumerate(gradients)))
-        if round >= 6:
-            torch.testing.assert_close(outcome.value, byzflow.aggregate("mean", gradients))
-        for parameter, gradient in zip(net.parameters(), outcome.value, strict=True):
-            parameter.data -= 0.05 * gradient
-        if resumes:
-            state, server = server.state_dict(), byzflow.RobustServer()
-            server.load_state_dict(state)
-    assert not outcome.excluded
-
-
-@pytest.mark.parametrize("attack", ["none", "reversed", "runs ahead"])
-def test_whole_models_lose_at_most_one_round_to_the_check(attack):
-    """Attackers that run ahead pretend that the inputs move without the result."""
-    random, server = np.random.default_rng(0), byzflow.RobustServer()
-    first, direction = random.normal(size=(2, 300))
-    biases = 0.015 * random.normal(size=(10, 300))
-    model, repeats = first, 0
-    for round in range(20):
-        models = draw_models(random, model, 0.01 * direction) + biases
-        if attack == "runs ahead" and round < 10:
-            models[:2] += 0.2 * round * direction
-        elif attack != "none":
-            models[:2] = model - 0.5 * direction
-        value = server.aggregate(dict(enumerate(models))).value
-        repeats += np.array_equal(value, model)
-        assert np.linalg.norm(value - models[2:].mean(0)) < 0.03 * np.linalg.norm(direction)
-        model = value
-    assert repeats == (attack != "none")
 
 
 @pytest.mark.parametrize("size", [300, 20_000])
