@@ -112,6 +112,25 @@ class RandomBuffer(FineTuned):
         self.register_buffer("projection", torch.randn(8, 8))
 
 
+class RandomWithStrictLoss(RandomBackbone):
+    def training_step(self, batch, index):
+        return nn.BCELoss()(self.head(self.backbone(batch[0]))[:, 0].sigmoid(), batch[1].float())
+
+
+class RandomButUnused(FineTuned):
+    """PEFT keeps the original of a new head, and BERT computes its pooler for every task."""
+
+    def __init__(self):
+        super().__init__()
+        self.original_head = nn.Linear(8, 2).requires_grad_(False)
+        self.pooler = nn.Linear(8, 8).requires_grad_(False)
+
+    def training_step(self, batch, index):
+        features = self.backbone(batch[0])
+        self.pooler(features)
+        return cross_entropy(self.head(features), batch[1])
+
+
 class RandomTeacher(FineTuned):
     def __init__(self):
         super().__init__()
@@ -168,7 +187,7 @@ def test_a_missing_trainable_array_is_an_error(module, kind, missing):
     ("module", "options", "name"),
     [
         (RandomBackbone, {}, "backbone.0.bias, backbone.0.weight"),
-        (RandomBackbone, {"seed": 0}, "backbone.0.bias, backbone.0.weight"),
+        (RandomWithStrictLoss, {"seed": 0}, "backbone.0.bias, backbone.0.weight"),
         (RandomBuffer, {"trainer": {"precision": "bf16-true"}}, "projection"),
     ],
 )
@@ -194,8 +213,10 @@ def make_module_of_round(_, config):
     return module
 
 
-@pytest.mark.parametrize("module", [lambda _: FineTuned(), lambda _: RandomTeacher(), make_module_of_round])
-def test_frozen_arrays_may_be_loaded_copied_or_set_for_each_round(module):
+@pytest.mark.parametrize(
+    "module", [lambda _: FineTuned(), lambda _: RandomTeacher(), lambda _: RandomButUnused(), make_module_of_round]
+)
+def test_frozen_arrays_may_be_loaded_copied_unused_or_set_for_each_round(module):
     grid = LocalGrid({1: client_app(module=module, datamodule=lambda _: Site())})
     for server_round in (1, 2):
         for kind in ("train", "evaluate"):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import zlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
 
 import torch
 from flwr.app import ConfigRecord, Context
@@ -34,16 +36,53 @@ def build_module(
     return module, dict(_compute_checksums(module, received).items() - first.items())
 
 
-def refuse_random_arrays(module: nn.Module, checksums: Mapping[str, int], context: Context) -> None:
-    """Raise ModelError if such an array is frozen after the training, and no hook has replaced it, as a teacher's."""
-    if checksums:
-        unchanged = _compute_checksums(module, list_trainable_names(module)).items() & checksums.items()
-        if names := sorted(dict(unchanged)):
-            raise ModelError(
-                f"the module draws the frozen {join_names(names, MAX_NAMES)} anew for each message: send them with "
-                "the model, or build them from one file or seed at the server and at each site"
-            )
+@contextmanager
+def refuse_random_arrays(module: nn.Module, checksums: Mapping[str, int], context: Context) -> Iterator[None]:
+    """Raise ModelError if such an array is frozen, and the training in the block does not replace it, as a teacher's.
+
+    Unused parameters are ordinary, such as a backbone's pooler, or the original of a head that an adapter has replaced.
+    So those that are frozen from the start become NaN, and count only if that reaches the training.
+    """
+    probed = _fill_with_nan(module, _list_unchanged(module, checksums))
+    try:
+        yield
+    except Exception as error:
+        if probed:  # some losses refuse NaN
+            raise _make_refusal(probed) from error
+        raise
+    if probed and _has_trained_on_nan(module):
+        raise _make_refusal(probed)
+    if unchanged := _list_unchanged(module, checksums):
+        raise _make_refusal(unchanged)
     context.state[CHECKED_RECORD] = ConfigRecord()
+
+
+def _list_unchanged(module: nn.Module, checksums: Mapping[str, int]) -> list[str]:
+    """Return the frozen arrays that still have these checksums."""
+    frozen = _compute_checksums(module, list_trainable_names(module)) if checksums else {}
+    return [name for name, _ in frozen.items() & checksums.items()]
+
+
+def _fill_with_nan(module: nn.Module, names: Collection[str]) -> list[str]:
+    """Fill the parameters among these frozen arrays, and return their names."""
+    parameters = {name: array for name, array in module.named_parameters() if name in names}
+    for array in parameters.values():
+        array.fill_(math.nan)
+    return list(parameters)
+
+
+def _has_trained_on_nan(module: nn.Module) -> bool:
+    """The gradients count too, since mixed precision skips their step."""
+    trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
+    gradients = [parameter.grad for parameter in trained if parameter.grad is not None]
+    return any(array.isnan().any() for array in (*trained, *gradients))
+
+
+def _make_refusal(names: Collection[str]) -> ModelError:
+    return ModelError(
+        f"the module draws the frozen {join_names(sorted(names), MAX_NAMES)} anew for each message: send them with "
+        "the model, or build them from one file or seed at the server and at each site"
+    )
 
 
 def _compute_checksums(module: nn.Module, skipped: Collection[str]) -> dict[str, int]:
