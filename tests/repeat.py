@@ -62,7 +62,8 @@ def _is_called_by_a_test(*arguments: Any) -> bool:
 
 def _can_expire(loop: asyncio.AbstractEventLoop, when: float, *arguments: Any) -> bool:
     """Tell if a timer can expire within a quick test. The one at the end of each federation is left out."""
-    callers = (frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._getframe()))
+    # From the caller on: a cycle through this frame would keep the results of all callers alive.
+    callers = (frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._getframe(1)))
     return when - loop.time() < MAX_TIMER_S and "stop_programs" not in callers
 
 
