@@ -24,11 +24,7 @@ pytestmark = [
 ]
 
 # Breaks that stay, each with its reason. `*` stands for any text.
-ACCEPTED: dict[str, str] = {
-    "byzflow.config.config.Config(federation): its default was *trusted_nodes=(), grace=None, has_seed=False)": (
-        "only its repr differs, by a last field that no file sets"
-    ),
-}
+ACCEPTED: dict[str, str] = {}
 
 
 @pytest.fixture(scope="module")

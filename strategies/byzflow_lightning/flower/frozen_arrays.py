@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.common.name_lists import join_names
 from byzflow.common.partial_state import MAX_NAMES, list_trainable_names
-from byzflow.errors import ModelError
+from byzflow.errors import ModelError, format_error
 
 CHECKED_RECORD = "byzflow-frozen-checked"  # in the client's own state
 SAMPLE_SIZE = 64
@@ -48,7 +48,7 @@ def refuse_random_arrays(module: nn.Module, checksums: Mapping[str, int], contex
         yield
     except Exception as error:
         if probed:  # some losses refuse NaN
-            raise _make_refusal(probed) from error
+            raise ModelError(f"{_make_refusal(probed)}. The training raised {format_error(error)}") from error
         raise
     if probed and _has_trained_on_nan(module):
         raise _make_refusal(probed)
