@@ -8,6 +8,7 @@ import pytest
 
 import byzflow
 from byzflow.registry.auto import ADVISED
+from byzflow_aggregators.auto.vetted_mean import VettedMean
 from tests.reference.auto import (
     AutoReferenceWithoutF,
     AutoReferenceWithoutValidation,
@@ -53,6 +54,7 @@ TRAININGS_BY_RULE = {
     "auto, validated": [
         *GROUP_TRAININGS,
         TrainingSetup("labels", n=5, f=1, lr=0.05, rounds=20, separation=0.4, seed=1),
+        TrainingSetup("labels", n=5, f=1, alpha=0.1, lr=0.1, rounds=16, batch_size=400, seed=9),
     ],
     "auto, without f": [
         *GROUP_TRAININGS,
@@ -71,6 +73,7 @@ TRAININGS_BY_RULE = {
         TrainingSetup("sign", n=5, f=1, alpha=100.0, lr=1.0, rounds=10, batch_size=64),
         TrainingSetup("sign", n=5, f=1, alpha=100.0, lr=1.1, rounds=10, batch_size=64),
         TrainingSetup("sign", n=5, f=1, lr=0.02, rounds=10),
+        TrainingSetup("labels", f=1, alpha=0.3, lr=0.3, rounds=12, batch_size=400, separation=0.4),
         RampScenario(0.3, curvature=0.03),
         RampScenario(2.0, curvature=4.0),
         RampScenario(-0.04, curvature=0.1, faulty=2, is_group=True),
@@ -119,6 +122,7 @@ def list_thresholds():
         ("MIN_TELLING_SIZE_RATIO", 1.5): "screened",
         ("READMISSION", 0.5): "vetted",
         ("PROGRESS_ROUNDS", 10): "auto, validated",
+        ("LONG_HARM_SCORE", 0.75): "auto, validated",  # it decides only with `min_progress`
     }
     for rule, modules in MODULES.items():
         for module in modules:
@@ -183,5 +187,7 @@ def test_a_threshold_that_changes_by_a_quarter_is_noticed(rule, name, value, fac
         is_of_rule = path.startswith(("byzflow_aggregators.", "byzflow.aggregation.coordinate_sample"))
         if is_of_rule and vars(module).get(name) == value:
             monkeypatch.setattr(module, name, changed)
+    if name == "MAX_MEASURED":  # it is also a default argument
+        monkeypatch.setitem(VettedMean.weights.__kwdefaults__, "max_validated", changed)
     with pytest.raises(AssertionError):
         [assert_rule_matches_reference(rule, training) for training in TRAININGS_BY_RULE[rule] + COMMON_TRAININGS]
