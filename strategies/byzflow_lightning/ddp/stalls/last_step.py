@@ -19,7 +19,7 @@ from byzflow.common.numerics import view_as_bytes
 from byzflow.errors import format_error
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.hooks import Method, do_nothing, replace_method, restore_attribute, set_attribute
-from byzflow_lightning.ddp.metric_outliers import find_monitored_names, strip_step_or_epoch
+from byzflow_lightning.ddp.monitors import ROBUST, find_monitored_names, strip_step_or_epoch
 from byzflow_lightning.ddp.stalls import resume
 from byzflow_lightning.ddp.stalls.save_hooks import SaveHooks
 from byzflow_lightning.ddp.stalls.state_copy import Shared, StateCopy
@@ -144,7 +144,8 @@ class LastStep:
         if self._is_accumulating:  # no checkpoint has gradients
             return
         epoch_metrics = map(strip_step_or_epoch, internals.list_epoch_metrics(trainer))
-        if monitored := find_monitored_names(trainer).intersection(epoch_metrics):  # a lost rank takes its part along
+        names = {name.removeprefix(ROBUST) for name in find_monitored_names(trainer)}
+        if monitored := names.intersection(epoch_metrics):  # a lost rank takes its part along
             self._obstacle = f"the monitored {min(monitored)!r} needs whole epochs, and this run has ended none"
         else:
             self._remember(stage)
