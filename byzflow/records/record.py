@@ -35,6 +35,8 @@ class Basis(TypedDict, total=False):
     """The `Source` of the finding on each sender of this round that is suspect or unusual."""
     dropped: dict[str, str]
     """The reason for each sender whose update a filter has dropped. That is no lasting exclusion."""
+    unlearned: dict[str, list[str]]
+    """The patterns of each sender's arrays outside `heads` that too few others train, so that its change is lost."""
     claims: dict[str, str]
     """The name or partition that each Flower client of this round reports, or the examples of a rejected one."""
     identical: int
