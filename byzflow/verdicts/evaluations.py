@@ -1,12 +1,15 @@
-"""The metrics that Flower's clients report for the model on their own data. They inform, and decide nothing."""
+"""The metrics that participants report for the model on their own data. They inform, and decide nothing."""
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping, Sequence
+import statistics
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
+from byzflow.common.metric_names import drop_recalls
 from byzflow.common.name_lists import join_names
 from byzflow.verdicts.rounds import MAX_NAMES, Round
 from byzflow.verdicts.training import MIN_SITE_SAMPLES
@@ -30,6 +33,13 @@ OUTLIER_LOSS_RATIO = 300.0
 # Of the run's rounds. With sampling, few clients have evaluated the very last model.
 MAX_AGE_SHARE = 0.25
 MIN_SCORE_GAIN = 0.02
+COUNT_NAMES = (EXAMPLES, "samples")  # they weigh the scores, and are none
+MIN_COMPARED_VALUES = 3
+# In median distances from the median. For normal values, that is four standard deviations.
+MIN_FAR_DEVIATIONS = 6.0
+MIN_FAR_EVALUATIONS = 3
+Reports = Mapping[str, Mapping[str, float]]
+"""The metrics of each participant, by its name."""
 
 
 class Evaluation(NamedTuple):
@@ -46,19 +56,6 @@ class Evaluation(NamedTuple):
             return ""
         values = ", ".join(f"{name} {value:.3g} (median {median:.3g})" for name, (value, median) in pairs.items())
         return f"self-reported in round {self.round}: {values}"
-
-    def describe_gap(self) -> str:
-        """Return a share, such as Dice or recall, that is not comparable but far worse than its median; or ""."""
-        examples = self.metrics.get(EXAMPLES, 0)
-        for name, value in self.metrics.items():
-            median = self.medians[name]
-            is_share = SCORE_NAME.search(name) or 0 < median < 1
-            if name == EXAMPLES or is_comparable(name) or not is_share or examples <= 0:
-                continue
-            scores = (1 - value, 1 - median) if LOSS_NAME.search(name) else (value, median)
-            if _is_low_score(*scores, examples):
-                return f"{name} {value:.3g} (median {median:.3g})"
-        return ""
 
     def is_outdated(self, final: Evaluation) -> bool:
         """Return whether it is from the start of the run, or else old and of a model with clearly worse medians."""
@@ -92,6 +89,74 @@ class Evaluation(NamedTuple):
         ratio = MIN_LOSS_RATIO + OUTLIER_LOSS_RATIO / examples
         limits = {name: max(ratio * self.medians[name], first_medians.get(name, 0)) for name in losses}
         return any(self.medians[name] > 0 and self.metrics[name] > limits[name] for name in losses)
+
+
+class _Gap(NamedTuple):
+    value: float
+    median: float
+    evaluations: int  # the participant's last ones in a row with a gap
+
+
+class ScoreGaps:
+    """The participants whose values of a metric keep lying far from the others', too good or too bad.
+
+    One mean cannot tell a false report from other data. So this is a remark, which makes nobody a suspect.
+    """
+
+    def __init__(self) -> None:
+        self.gaps: dict[tuple[str, str], _Gap] = {}  # by participant and metric
+        self._num_evaluations = 0
+        self._announced: set[str] = set()
+
+    def add(self, reports: Reports, medians: Mapping[str, float] | None = None) -> str:
+        """Compare the reports of one evaluation, and return a line for the log, or "". No participant gets two.
+
+        Pass the `medians` of all participants if `reports` has only some of them.
+        """
+        self._num_evaluations += 1
+        for metric, values in _group_by_metric(reports).items():
+            median = (medians or {}).get(metric, statistics.median_low(values.values()))
+            deviation = statistics.median_low(abs(value - median) for value in values.values())
+            for name, value in values.items():
+                earlier = self.gaps.pop((name, metric), None)
+                if is_notable(value, median) and abs(value - median) > MIN_FAR_DEVIATIONS * deviation:
+                    self.gaps[name, metric] = _Gap(value, median, 1 if earlier is None else earlier.evaluations + 1)
+        texts = self._describe_participants(MIN_FAR_EVALUATIONS)
+        new = [name for name in texts if name not in self._announced]
+        if not new or len(self._announced) >= MAX_NAMES:  # among thousands of clients, some are always far
+            return ""
+        self._announced.update(new)
+        return _format_remark([texts[name] for name in new])
+
+    def describe(self, ignored: Collection[str] = ()) -> str:
+        """Return the remark for the verdict, or "". In a shorter run, a gap in each evaluation suffices."""
+        texts = self._describe_participants(min(MIN_FAR_EVALUATIONS, self._num_evaluations))
+        return _format_remark([text for name, text in texts.items() if name not in ignored])
+
+    def _describe_participants(self, min_evaluations: int) -> dict[str, str]:
+        texts: dict[str, str] = {}
+        for (name, metric), gap in self.gaps.items():
+            if gap.evaluations >= min_evaluations:
+                texts.setdefault(name, f"{name} reports {metric} {gap.value:.3g} (median {gap.median:.3g})")
+        return texts
+
+
+def _group_by_metric(reports: Reports) -> dict[str, dict[str, float]]:
+    """Return the finite values of each score that most participants report. A few could invent any number of names."""
+    columns = defaultdict[str, dict[str, float]](dict)
+    for name, metrics in reports.items():
+        for metric, value in metrics.items():
+            if metric not in COUNT_NAMES and math.isfinite(value):
+                columns[metric][name] = value
+    min_values = max(MIN_COMPARED_VALUES, len(reports) // 2 + 1)
+    return {metric: values for metric, values in columns.items() if len(values) >= min_values}
+
+
+def _format_remark(texts: Sequence[str]) -> str:
+    if not texts:
+        return ""
+    caveat = "Other data can cause that as well as a false report, so it makes nobody a suspect."
+    return f"Far from the others: {join_names(texts, MAX_NAMES)}. {caveat}"
 
 
 def is_comparable(metric: str) -> bool:
@@ -130,13 +195,15 @@ def _collect_recent_evaluations(rounds: Sequence[Round]) -> dict[str, Evaluation
 
 
 def describe_metric_gaps(rounds: Sequence[Round]) -> str:
-    """Return the clients whose last evaluation has a gap that may be a fault or harmless; or ""."""
-    gaps = {name: last.describe_gap() for name, last in _collect_recent_evaluations(rounds).items()}
-    sites = [f"{name} reports {gap}" for name, gap in gaps.items() if gap]
-    if not sites:
-        return ""
-    caveat = "Such a metric can depend on a site's class shares, so it is not judged."
-    return f"Far from the other sites: {join_names(sites, MAX_NAMES)}. {caveat}"
+    """Return the remark on the participants whose last evaluations lie far from the others'; or ""."""
+    gaps = ScoreGaps()
+    for round in rounds:
+        if round.evaluations:
+            gaps.add(round.evaluations, round.evaluation_medians)
+        elif round.sites:  # the recall of a class may rest on one sample
+            gaps.add({name: drop_recalls(metrics) for name, metrics in round.sites.items()})
+    outdated = collect_last_evaluations(rounds).keys() - _collect_recent_evaluations(rounds).keys()
+    return gaps.describe(outdated)
 
 
 def describe_poor_evaluations(rounds: Sequence[Round]) -> dict[str, str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from statistics import median
 
 from byzflow.verdicts.evaluations import EXAMPLES, LOSS_NAME, SCORE_NAME, Evaluation, is_comparable
@@ -14,15 +14,16 @@ MIN_KEPT_CLIENTS = 20
 Reports = Mapping[int, Mapping[str, float]]
 
 
-def compute_medians(reports: Reports) -> dict[str, float]:
-    """Return the medians of a few metrics that most clients send, scores and losses first."""
+def compute_medians(reports: Reports, far_metrics: Collection[str] = ()) -> dict[str, float]:
+    """Return the medians of a few metrics that most clients send, scores and losses first, and of a few far ones."""
     columns = defaultdict[str, list[float]](list)
     for metrics in reports.values():
         for name, value in metrics.items():
             columns[name].append(value)
     common = [name for name, values in columns.items() if 2 * len(values) > len(reports)]
     common.sort(key=_rank_metric)
-    return {name: median(columns[name]) for name in common[:MAX_COLUMNS]}
+    far = [name for name in common[MAX_COLUMNS:] if name in far_metrics]
+    return {name: median(columns[name]) for name in common[:MAX_COLUMNS] + far[:MAX_COLUMNS]}
 
 
 def _rank_metric(name: str) -> tuple[bool, bool, bool, int, str]:
@@ -32,22 +33,22 @@ def _rank_metric(name: str) -> tuple[bool, bool, bool, int, str]:
 
 
 def select_reports(
-    reports: Reports, medians: Mapping[str, float], training: RoundAudit, kept: dict[int, Evaluation]
+    reports: Reports, medians: Mapping[str, float], training: RoundAudit, kept: dict[int, Evaluation], far: set[int]
 ) -> Reports:
     """Return the reports to write, and put them into `kept`.
 
     If they are too many, the nodes that stand out or stood out come first, and the others take turns.
+    `far` are those with a score far from the others'.
     """
     latest = {}
     for node, metrics in reports.items():
         short = {name: float(f"{metrics[name]:.5g}") for name in medians if name in metrics}
         latest[node] = Evaluation(training.server_round, short, medians)
-    named = {*(training.suspects or ()), *training.unusual}
+    named = {*(training.suspects or ()), *training.unusual, *far}
 
     def rank_node(node: int) -> tuple[bool, int]:
         earlier = kept.get(node, Evaluation(0, {}, {}))
-        is_far = any(report.is_far_worse({}) or report.describe_gap() for report in (latest[node], earlier))
-        stands_out = node in named or is_far
+        stands_out = node in named or any(report.is_far_worse({}) for report in (latest[node], earlier))
         return not stands_out, earlier.round
 
     chosen = sorted(latest, key=rank_node)[: max(MIN_KEPT_CLIENTS, len(training.distances))]

@@ -16,16 +16,16 @@ import msgspec
 
 from byzflow.common.attributes import StoredPart
 from byzflow.common.output_files import prepare_audit_file
-from byzflow.errors import ByzflowError
+from byzflow.errors import ByzflowError, sanitize_line
 from byzflow.records.reader import RecordFile, Runs
 from byzflow.records.round_audit import list_participants
 from byzflow.records.tables import SharedTable, share_tables
 from byzflow.records.writer import append_lines
 from byzflow.verdicts.conversion import convert_record, convert_run
-from byzflow.verdicts.evaluations import Evaluation
+from byzflow.verdicts.evaluations import Evaluation, ScoreGaps
 from byzflow.verdicts.rounds import name_node
 from byzflow.verdicts.suspect_history import SuspectHistory
-from byzflow.verdicts.verdict import Verdict, judge_rounds, needs_attention
+from byzflow.verdicts.verdict import MAX_LINE_CHARS, Verdict, judge_rounds, needs_attention
 from byzflow_flower.audit import file as audit_file
 from byzflow_flower.audit.change_log import ChangeLog
 from byzflow_flower.audit.reputation import Reputation, update_scores
@@ -83,6 +83,7 @@ class AuditTrail(StoredPart):
         self.reputation = Reputation()
         self.claimed_names: dict[int, str] = {}
         self._kept_reports: dict[int, Evaluation] = {}
+        self._score_gaps = ScoreGaps()
         self._changes = ChangeLog()
         self._exclude_after = exclude_after
         self._file = None if file is None else prepare_audit_file(file)
@@ -214,8 +215,13 @@ class AuditTrail(StoredPart):
         """Record an evaluation. `reports` has the metrics of each client."""
         if reports and (self.training or self.restored):
             numbers = {node: _select_numbers(metrics, MAX_READ_METRICS) for node, metrics in reports.items()}
-            medians = compute_medians(numbers)
-            kept = select_reports(numbers, medians, self.latest, self._kept_reports)
+            nodes = {name_node(node, self.names.get(node)): node for node in numbers}
+            if remark := self._score_gaps.add({name: numbers[node] for name, node in nodes.items()}):
+                log(WARNING, "aggregate_evaluate: %s", sanitize_line(remark, MAX_LINE_CHARS))
+            gaps = self._score_gaps.gaps
+            medians = compute_medians(numbers, {metric for _, metric in gaps})
+            far = {nodes[name] for name, _ in gaps if name in nodes}
+            kept = select_reports(numbers, medians, self.latest, self._kept_reports, far)
             audit = replace(audit, self_reported=kept, self_reported_medians=medians)
         audit = self._add_names_and_time(audit)
         self.evaluation.append(audit)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from typing import Any
 
 from flwr.app import ConfigRecord, Message, MetricRecord
 
@@ -34,6 +35,10 @@ def read_identities(replies: Iterable[Message], weighted_by: str) -> tuple[dict[
     counts = {key: len(set(claims.values())) for key, claims in sorted(by_key.items())}
     best = max(counts, key=counts.__getitem__, default="")
     return by_key[best] if counts.get(best, 0) > 1 else {}, examples
+
+
+def omit_identities(metrics: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in metrics.items() if not IDENTITY_KEY.fullmatch(name)}
 
 
 def _format_value(value: object) -> str:

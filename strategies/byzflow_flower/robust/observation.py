@@ -14,6 +14,7 @@ from byzflow.aggregation.update_warnings import Observation
 from byzflow.verdicts.evaluations import EXAMPLES
 from byzflow_flower.arrays.records import select_records
 from byzflow_flower.arrays.sent_model import SentModel
+from byzflow_flower.robust.identities import omit_identities
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.parts import group_weights_by_senders
 from byzflow_flower.robust.replies import REPORTED, Reply
@@ -51,7 +52,7 @@ def read_loss(reply: Reply) -> float:
 
 
 def read_evaluation(reply: Reply, weighted_by: str) -> dict[str, Any]:
-    """Return a client's number of examples and its other metrics, in either of Flower's APIs."""
+    """Return a client's number of examples and its scores, in either of Flower's APIs."""
     metrics = {**reply.metrics, **select_records(reply.message.content, ConfigRecord).get(REPORTED, {})}
     others = {name: value for name, value in metrics.items() if name not in (weighted_by, EXAMPLES)}
-    return {EXAMPLES: reply.examples, **others}
+    return {EXAMPLES: reply.examples, **omit_identities(others)}
