@@ -2,32 +2,33 @@
 
 from __future__ import annotations
 
-import os
+import errno
 import shutil
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import ClassVar
-from weakref import WeakValueDictionary
 
-from byzflow.aggregation.state import get_scratch_folder
+from byzflow.aggregation.state import get_previous_path, get_scratch_folder
 from byzflow.common.output_files import MAX_START_BYTES
 from byzflow.errors import FederationError
+
+# The answers of Lustre without its option `flock`, of NFS without a lock service, and of some FUSE mounts.
+NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP)
 
 
 class RunLock:
     """Lets no other run use this checkpoint, if there is one, until it is closed or its process is killed.
 
-    A run may never be stopped, as when a notebook's cell runs again. So it can offer its lock between its rounds: the
-    next run of the same process then takes it over, and this one cannot go on.
+    A run may close its lock between two rounds. It cannot go on if another run has written the checkpoint meanwhile.
     """
 
-    _offered: ClassVar[WeakValueDictionary[tuple[int, Path], RunLock]] = WeakValueDictionary()
-
-    def __init__(self, file: Path | None) -> None:
+    def __init__(self, file: Path | None, warn: Callable[[str], None]) -> None:
         self._stack = ExitStack()
         self._file = file
-        self._key: tuple[int, Path] | None = None  # while it is held
-        self._is_taken = False
+        self._warn = warn
+        self._has_warned = False
+        self._is_held = False
+        self._closed_version: object = None
 
     def __enter__(self) -> None:
         self.acquire()
@@ -35,51 +36,56 @@ class RunLock:
     def __exit__(self, *error: object) -> None:
         self.close()
 
-    @property
-    def is_in_use(self) -> bool:
-        return self._key is not None and self._key not in self._offered
+    @contextmanager
+    def hold(self) -> Iterator[None]:
+        """Hold the lock in a block. It stays held if it was before."""
+        if self._is_held:
+            yield
+        else:
+            with self:
+                yield
 
     def acquire(self) -> None:
-        """Raises FederationError if another run has the lock, or if the folder cannot be written."""
+        """Raises FederationError if another run has the lock or has taken over, or if the folder cannot be written."""
         file = self._file
-        if file is None:
+        if file is None or self._is_held:
             return
+        self._lock_file(file)
+        if self._closed_version not in (None, identify_version(file)):
+            self._stack.close()
+            raise FederationError(f"a later run has taken over {file.parent}: go on with that one")
+        self._is_held = True
+        _remove_unfinished_saves(file)
+
+    def _lock_file(self, file: Path) -> None:
         from filelock import FileLock, Timeout
 
-        key = os.getpid(), file.resolve()
-        if (earlier := self._offered.get(key)) is not None:
-            earlier.close()
-            earlier._is_taken = True
+        path = file.with_name(f".{file.name}.lock")
         try:
             file.parent.mkdir(parents=True, exist_ok=True)
-            self._stack.enter_context(FileLock(file.with_name(f".{file.name}.lock"), timeout=0, thread_local=False))
+            # A soft lock is a marker file, which outlives a killed run.
+            self._stack.enter_context(FileLock(path, timeout=0, thread_local=False, fallback_to_soft=False))
         except Timeout:
             message = f"{file.parent} is in use by another run: stop that one, or use another folder"
             raise FederationError(message) from None
         except OSError as error:
-            raise FederationError(f"{file.parent} cannot be locked: {error.strerror}; use another folder") from None
-        self._key = key
-        _remove_unfinished_saves(file)
-
-    def offer(self) -> None:
-        if self._key is not None:
-            self._offered[self._key] = self
-
-    def reclaim(self) -> None:
-        """End an offer. Raises FederationError if another run has accepted it."""
-        self.check_not_taken()
-        if self._key is not None:
-            self._offered.pop(self._key, None)
-
-    def check_not_taken(self) -> None:
-        if self._is_taken and self._file is not None:
-            raise FederationError(f"a later run has taken over {self._file.parent}: go on with that one")
+            if error.errno not in NO_LOCKS:
+                raise FederationError(f"{file.parent} cannot be locked: {error.strerror}; use another folder") from None
+            if not self._has_warned:
+                self._warn(f"the file system of {file.parent} has no locks: make sure that no other run uses it")
+            self._has_warned = True
 
     def close(self) -> None:
-        if self._key is not None:
-            self._offered.pop(self._key, None)
-        self._key = None
-        self._stack.close()
+        with self._stack:
+            if self._is_held and self._file is not None:
+                self._is_held = False
+                self._closed_version = identify_version(self._file)
+
+
+def identify_version(checkpoint: Path) -> object:
+    """Return a value that changes when the checkpoint is written, and not when it gets another name."""
+    stats = [path.stat() for path in (checkpoint, get_previous_path(checkpoint)) if path.exists()]
+    return [(stat.st_size, stat.st_mtime_ns) for stat in stats]
 
 
 def _remove_unfinished_saves(file: Path) -> None:

@@ -17,7 +17,7 @@ from typing import Any
 
 from byzflow.aggregation import state as files
 from byzflow.checkpoints.history_file import HistoryFile, get_history_path
-from byzflow.checkpoints.lock import RunLock
+from byzflow.checkpoints.lock import RunLock, identify_version
 from byzflow.common.output_files import link_or_copy
 from byzflow.errors import CheckpointError, FederationError, NewerFormat, NotWritten
 from byzflow.verdicts.suspect_history import SuspectHistory
@@ -61,7 +61,7 @@ class RunFolder:
     def __init__(self, file: Path, warn: Warn, keeps_rounds: bool = False) -> None:
         self.file = file
         self.keeps_rounds = keeps_rounds
-        self.lock = RunLock(file)
+        self.lock = RunLock(file, warn)
         self.history = HistoryFile(file)
         self.resumed_rounds = 0
         self.abandoned: tuple[int, ...] = ()
@@ -73,7 +73,7 @@ class RunFolder:
 
     def load(self, upgrade: Callable[[Any], Mapping[str, Any]], is_private: bool = False) -> Mapping[str, Any]:
         """Return the checkpoint to resume from, after `upgrade` has given it today's keys. Raises CheckpointError."""
-        version = _identify_version(self.file)
+        version = identify_version(self.file)
         saved = load_without_fallback(self.file) if is_private else files.load_state(self.file)
         with files.as_checkpoint_error(self.file):
             upgraded = upgrade(saved)
@@ -93,7 +93,7 @@ class RunFolder:
             self._keep_earlier_checkpoint()
             self._move_earlier_rounds()
             return self.keeps_rounds
-        if self._loaded_version != _identify_version(self.file):  # a node loads before it has the lock
+        if self._loaded_version != identify_version(self.file):  # a node loads before it has the lock
             raise FederationError(f"another run has written {self.file} while this one started: start this one again")
         if self.keeps_rounds and self.resumed_rounds not in list_kept_rounds(self.file):  # it was killed just before
             with suppress(CheckpointError):  # the next round reports a full disk
@@ -157,12 +157,6 @@ class RunFolder:
                 folder.rename(find_free_name(folder.with_name(f"{self.file.name}.after-{last}-rounds.kept")))
             except OSError as error:
                 raise NotWritten(f"{folder} belongs to an earlier run: {error.strerror}; move it away") from None
-
-
-def _identify_version(checkpoint: Path) -> object:
-    """Return a value that changes when the checkpoint is written, and not when it gets another name."""
-    stats = [path.stat() for path in (checkpoint, files.get_previous_path(checkpoint)) if path.exists()]
-    return [(stat.st_size, stat.st_mtime_ns) for stat in stats]
 
 
 def load_without_fallback(checkpoint: Path) -> dict[str, Any]:

@@ -38,7 +38,7 @@ def test_a_node_refuses_a_checkpoint_that_is_in_use(id, folder, tmp_path):
     keys = {"checkpoint": str(tmp_path)}
     settings = make_gossip_settings(federation=keys) if folder else make_star_settings(free_port(), federation=keys)
     process = make_process(make_deployment_from_settings(settings), id)
-    with RunLock(tmp_path / folder / FEDERATION_FILE), pytest.raises(FederationError, match="in use"):
+    with RunLock(tmp_path / folder / FEDERATION_FILE, print), pytest.raises(FederationError, match="in use"):
         asyncio.run(process.run())
 
 

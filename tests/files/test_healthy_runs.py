@@ -1,6 +1,5 @@
 """The guards of stored work refuse no healthy run, and leave its model whole."""
 
-import asyncio
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,6 @@ from torch import nn
 
 from byzflow import Federation, LearnerNode
 from byzflow.cli import group
-from byzflow.errors import FederationError
 from byzflow.federation import Checkpoint
 from tests.sites.site_files import write_site_csv
 
@@ -76,21 +74,3 @@ def test_gossip_saves_tied_weights_equal():
     make_federation(Checkpoint(model=MODEL), graph="ring").train(2)
     arrays = load_file(MODEL)
     assert arrays["0.weight"].equal(arrays["2.weight"])
-
-
-def test_a_cell_that_runs_again_takes_over_from_a_federation_that_nobody_stopped():
-    async def run_cells():
-        first = make_federation(Checkpoint("kept"))
-        await first.run(1)
-        await first.run(1)
-        async with make_federation(Checkpoint("kept", resume=True)) as second:
-            await second.run(1)
-            for step in (first.round, first.save):
-                with pytest.raises(FederationError, match="taken over kept"):
-                    await step()
-            await first.stop()
-            with pytest.raises(FederationError, match="kept is in use"):
-                await make_federation(Checkpoint("kept")).run(1)
-        return len(second.history)
-
-    assert asyncio.run(run_cells()) == 3

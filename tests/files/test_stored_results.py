@@ -199,7 +199,7 @@ def test_the_next_run_removes_only_unfinished_checkpoints():
     Path("kept/.tmpOthers").write_text("of another program")
     get_scratch_folder(file).mkdir()
     (get_scratch_folder(file) / ".tmpEf34Gh").touch()
-    with RunLock(file):
+    with RunLock(file, print):
         assert sorted(os.listdir("kept")) == [".flower.safetensors.lock", ".tmpOthers"]
 
 

@@ -52,7 +52,7 @@ class RunSaver:
         self.rounds = 0
         """The number of rounds that were done at the newest checkpoint."""
         self.folder = None if settings.file is None else RunFolder(settings.file, warn, keeps_rounds)
-        self.lock = RunLock(None)
+        self.lock = RunLock(None, warn)
         if self.folder is not None:
             self.lock = self.folder.lock
             self._reports = StoredHistory(self.folder.history)
