@@ -95,6 +95,7 @@ class RecordFile:
         """Read the whole lines that are new, and return whether anything changed. A missing file counts as empty."""
         offset = self._offset
         try:
+            text_files.check_file_size(self.path, self.path.stat().st_size, MAX_FILE_BYTES)
             with self.path.open("rb") as file:
                 file.seek(offset - len(self._tail))
                 if is_replaced := file.read(len(self._tail)) != self._tail:

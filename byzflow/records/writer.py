@@ -23,6 +23,8 @@ KEYS = [field.name for field in fields(RoundRecord) if field.name not in UNSTORE
 class RecordWriter:
     """Appends records to a file. `size` is that of the file after the last round, which a saved state keeps."""
 
+    _unwritten: tuple[bytes, ...] = ()  # the lines that a full disk has refused
+
     def __init__(self, path: Path) -> None:
         self.path = path
         self.size = self._measure_file()
@@ -34,6 +36,7 @@ class RecordWriter:
         self.size = size
         self._is_resumed = True
         self._last_line = {}
+        self._unwritten = ()
 
     def read_records(self) -> list[Record]:
         """Return the last run in the first `size` bytes; [] if another file has this name by now."""
@@ -45,7 +48,7 @@ class RecordWriter:
         return file.runs[-1] if file.runs else []
 
     def write_record(self, record: RoundRecord) -> None:
-        """Append a round. A full disk must not end the training, so it is only logged."""
+        """Append a round. A full disk must not end the training: the round is then written with a later one."""
         whole = {key: getattr(record, key) for key in KEYS}
         text = json_text(shorten_line(self._last_line, whole, record.connected))
         if self._is_resumed and self.size is not None:
@@ -54,10 +57,13 @@ class RecordWriter:
             self._drop_equal_round(text)
         self._is_resumed = False
         self._last_line = {}  # also after an interrupt
+        lines = (*self._unwritten, f"{text}\n".encode())
+        self._unwritten = ()
         try:
-            append_lines(self.path, [f"{text}\n".encode()])
+            append_lines(self.path, lines)
         except OSError as error:
             log.warning("the audit of round %d is not written: %s", record.round + 1, error)
+            self._unwritten = lines
         else:
             self._last_line = whole
         self.size = self._measure_file()

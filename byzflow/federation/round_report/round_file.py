@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import os
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from io import SEEK_END, FileIO, StringIO
@@ -64,7 +65,8 @@ class RoundFile:
         self.check(path)
         check_kind(path, "the rounds of a run")
         self._settings = dict(settings or {})
-        self.path, self._write_failed = Path(path), False
+        self.path = Path(path)
+        self._unwritten: deque[RoundReport] = deque()
         self._metrics, self._done, self._extend = metrics, done, extend
         self._is_open = False
         try:
@@ -119,9 +121,21 @@ class RoundFile:
     def __call__(self, report: RoundReport) -> None:
         """Write the round at once, so that it is saved if the next round fails.
 
-        On a full disk, the file lacks the round, a warning is logged, and the run goes on.
+        On a full disk, a warning is logged, and the run goes on. The round is then written with a later one.
         """
         self._open()
+        self._unwritten.append(report)
+        had_failed = len(self._unwritten) > 1
+        try:
+            while self._unwritten:
+                self._write_report(self._unwritten[0])
+                self._unwritten.popleft()
+        except OSError as error:
+            if not had_failed:
+                why = error.strerror or error
+                log.warning("%s lacks round %d and later ones: %s; the run continues", self.path, report.round + 1, why)
+
+    def _write_report(self, report: RoundReport) -> None:
         if self._columns is None:
             more = {"settings": self._settings} if self._settings and not self._file.tell() else {}
             line = msgspec.json.encode({"format": WHOLE_LINE, **report.as_dict(), **more}).decode()
@@ -135,15 +149,7 @@ class RoundFile:
             writer = csv.DictWriter(row, self._columns, extrasaction="ignore", lineterminator="")
             writer.writerow(flatten_report(report) | {"time": report.time})
             line = row.getvalue()
-        try:
-            self._append_line(line)
-        except OSError as error:
-            if not self._write_failed:
-                why = error.strerror or error
-                log.warning("%s lacks round %d and later ones: %s; the run continues", self.path, report.round + 1, why)
-            self._write_failed = True
-        else:
-            self._write_failed = False
+        self._append_line(line)
 
     def _list_columns_of_new_sites(self, report: RoundReport) -> list[str]:
         sites = {name.split("/")[1] for name in self._columns or () if name.startswith("site/")}
