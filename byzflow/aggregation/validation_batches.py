@@ -15,6 +15,7 @@ from torch import Tensor
 from byzflow.errors import ArgumentError
 
 BATCH_SIZE = 64
+MAX_BATCH_ELEMENTS = 10_000_000  # 64 colour images of 224 x 224, or 11 volumes of 96 x 96 x 96
 TARGET_KEYS = ("labels", "label", "targets", "target", "y")
 KINDS = "a pair of tensors (inputs, targets), a Dataset, or an iterable of batches such as a DataLoader"
 
@@ -141,8 +142,21 @@ def shuffle_rows(batches: list[Any]) -> list[Any]:
     random.Random(0).shuffle(rows)
     size = max(map(count_samples, batches))
     if size == 1 and getattr(find_targets(rows[0]), "ndim", 0) <= 2:  # larger targets may need the small batches
-        size = BATCH_SIZE
+        size = min(BATCH_SIZE, _count_fitting_rows(rows[0]))
     return join_rows(rows, math.ceil(len(rows) / math.ceil(len(rows) / size)))
+
+
+def split_large_batch(batch: Any) -> list[Any]:
+    """Return parts of at most MAX_BATCH_ELEMENTS, as far as `make_chunks` allows."""
+    size = _count_fitting_rows(batch)
+    if count_samples(batch) <= size or not has_rows(batch):
+        return [batch]
+    return [take_rows(batch, rows) for rows in make_chunks(list(range(count_samples(batch))), size)]
+
+
+def _count_fitting_rows(batch: Any) -> int:
+    elements = sum(tensor.numel() for tensor in list_tensors(batch))
+    return max(2, MAX_BATCH_ELEMENTS * count_samples(batch) // max(elements, 1))
 
 
 def make_chunks(items: list[Any], size: int) -> list[list[Any]]:

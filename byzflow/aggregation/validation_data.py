@@ -34,6 +34,7 @@ from byzflow.aggregation.validation_batches import (
     map_tensors,
     pool_rows,
     shuffle_rows,
+    split_large_batch,
     split_rows,
     splits_classes,
     take_rows,
@@ -107,7 +108,8 @@ class SampleReader:
         self._has_own_batches = is_dataset or (not is_batched and self._are_samples(head))
         if self._has_own_batches:
             single = stream
-            stream = map(_collate_samples, iter(lambda: list(islice(single, BATCH_SIZE)), []))
+            chunks = iter(lambda: list(islice(single, BATCH_SIZE)), [])
+            stream = (part for chunk in chunks for part in split_large_batch(_collate_samples(chunk)))
         batches = self._read_stream(stream)
         if isinstance(data, Sized) and next(stream, None) is not None:
             self._doubts.append("ValidationLoss read only the start of its data: shuffle them, or pass a Dataset")
@@ -131,7 +133,7 @@ class SampleReader:
         if len({shape[:1] for shape in shapes}) > 1 or () in shapes:
             raise DataError(f"ValidationLoss needs tensors with one row for each sample, got the shapes {shapes}")
         size = shapes[0][0]
-        self._has_own_batches = size > min(BATCH_SIZE, self._max_samples)
+        self._has_own_batches = size > self._max_samples
         classes = self._read_classes(size, partial(take_rows, find_targets(table)), size)
         return self._draw_samples(size, classes, lambda rows: map_tensors(_copy_tensor, take_rows(table, rows)))
 
@@ -177,7 +179,9 @@ class SampleReader:
             rows = self._stratify(list(classes), list(classes.values()))
         else:
             rows = random.Random(0).sample(range(size), min(size, self._max_samples))
-        batches = list(map(read_batch, make_chunks(sorted(rows), BATCH_SIZE)))
+        chunks = make_chunks(sorted(rows), BATCH_SIZE)
+        batches = [part for chunk in chunks for part in split_large_batch(read_batch(chunk))]
+        self._has_own_batches |= len(batches) > 1
         self._doubts += self._trial.list_doubts(batches)
         self.rows = self._classify_rows(batches[0])
         return batches

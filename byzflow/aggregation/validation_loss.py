@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import re
-from collections.abc import Callable, Iterator, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from inspect import isfunction, ismethod, unwrap
@@ -63,6 +63,8 @@ class ValidationLoss:
     criterion : the clients' training loss, as the mean over a batch: `criterion(outputs, targets)`. It gets float32
         outputs, or a float64 model's own. Omit it to use the loss of a Hugging Face model, or the `training_step` of a
         LightningModule.
+    inputs : the key of a mapping's input, such as "image", or a list of keys in the order of `forward`'s arguments.
+        It needs a criterion. Default: the only tensor beside the targets, or else the keys that `forward` names.
     max_samples : of more samples, it keeps a seeded random choice of so many, with each class at its share. It reads
         at most 200,000 of a stream or Dataset.
     device : where the copy runs, by default where the model is. It moves there at its first call, so a server without
@@ -76,6 +78,7 @@ class ValidationLoss:
     0.693
     """
 
+    _input_keys: Sequence[str] = ()
     _is_time_first = False
     _may_shuffle = False
     _joins_outputs = False
@@ -90,10 +93,12 @@ class ValidationLoss:
         data: Any,
         criterion: Callable[[Any, Any], Any] | None = None,
         *,
+        inputs: str | Sequence[str] = (),
         max_samples: int = 256,
         device: str | torch.device | None = None,
     ) -> None:
-        _check_arguments(model, criterion, max_samples)
+        _check_arguments(model, criterion, inputs, max_samples)
+        self._input_keys = (inputs,) if isinstance(inputs, str) else tuple(inputs)
         own_device = next(part.device for part in model.parameters() if part.is_floating_point())
         self._device = _parse_device(own_device if device is None else device)
         try:
@@ -105,7 +110,7 @@ class ValidationLoss:
             np.random.seed(0)
             random.seed(0)
             with fork_global_rngs():
-                step = _copy_step(model, criterion, trial_device or CPU)
+                step = _copy_step(model, criterion, trial_device or CPU, self._input_keys)
                 reader = SampleReader(Trial(step, model, has_device=trial_device is not None), int(max_samples))
                 self._merged_names = _find_merged_arrays(step.model)
             self._batches = reader.read_batches(data)
@@ -113,7 +118,7 @@ class ValidationLoss:
             self._may_shuffle = reader.may_shuffle
             self._joins_outputs = reader.joins_outputs
             del reader, step  # frees their copy before the next one
-            step = _copy_step(model, criterion, own_device)
+            step = _copy_step(model, criterion, own_device, self._input_keys)
             if any(map(nn.parameter.is_lazy, [*model.parameters(), *model.buffers()])):
                 step.compute_mean(self._batches[:1])
             self._frozen_norms = set(_find_frozen_norms(step.model, model))
@@ -129,7 +134,7 @@ class ValidationLoss:
 
     def __call__(self, weights: Any) -> float:
         """Return the mean loss of the samples with these weights."""
-        step = ValidationStep(self._model, self._criterion, self._dtype, self._device)
+        step = ValidationStep(self._model, self._criterion, self._dtype, self._device, self._input_keys)
         with _model_locks.setdefault(self._model, RLock()), torch.no_grad(), ExitStack() as stack:
             if not self._is_on_device:
                 step.move_to_device()
@@ -212,7 +217,7 @@ class ValidationLoss:
         return {id(own[name]) for name in values}
 
 
-def _copy_step(model: nn.Module, criterion: Any, device: torch.device) -> ValidationStep:
+def _copy_step(model: nn.Module, criterion: Any, device: torch.device, input_keys: Sequence[str]) -> ValidationStep:
     try:
         copy = _copy_uncompiled(unwrap_compiled_module(model))
     except Exception as error:
@@ -227,7 +232,7 @@ def _copy_step(model: nn.Module, criterion: Any, device: torch.device) -> Valida
     if hasattr(copy, "training_step"):  # it has no Trainer to log to
         vars(copy).update(log=_ignore_arguments, log_dict=_ignore_arguments)
     criterion = deepcopy(criterion) if isinstance(criterion, nn.Module) else criterion
-    return ValidationStep(copy, criterion, parameters[0].dtype, device)
+    return ValidationStep(copy, criterion, parameters[0].dtype, device, input_keys)
 
 
 def _copy_uncompiled(model: nn.Module) -> nn.Module:
@@ -294,7 +299,7 @@ def _use_batch_statistics(norm: Any) -> Iterator[None]:
         norm.running_mean, norm.running_var, norm.track_running_stats = stored
 
 
-def _check_arguments(model: Any, criterion: Any, max_samples: Any) -> None:
+def _check_arguments(model: Any, criterion: Any, inputs: Any, max_samples: Any) -> None:
     if not isinstance(model, nn.Module) or not any(part.is_floating_point() for part in model.parameters()):
         raise ArgumentError(f"ValidationLoss needs a torch.nn.Module with weights, such as Net(), got {model!r:.60}")
     if isinstance(criterion, type) or not (criterion is None or callable(criterion)):
@@ -303,6 +308,10 @@ def _check_arguments(model: Any, criterion: Any, max_samples: Any) -> None:
         raise SpecError('ValidationLoss needs the mean loss of a batch, got reduction="sum": use "mean"')
     if criterion is None and not getattr(model, "automatic_optimization", True):
         raise SpecError("a training_step with manual optimization changes the model: pass a criterion")
+    if not isinstance(inputs, Sequence):
+        raise ArgumentError(f'inputs must be a key such as "image", or a list of keys, got {inputs!r:.60}')
+    if inputs and criterion is None:
+        raise SpecError(f"inputs={inputs!r:.60} needs a criterion, since a model's own loss reads the batch: pass one")
     if not isinstance(max_samples, Integral) or isinstance(max_samples, bool) or max_samples < 1:
         raise SpecError(f"max_samples must be an integer >= 1, got {max_samples!r:.60}")
 

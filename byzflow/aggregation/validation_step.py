@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from inspect import signature
+from inspect import Signature, signature
 from types import SimpleNamespace
 from typing import Any
 
@@ -31,6 +32,7 @@ class ValidationStep:
     criterion: Any
     dtype: torch.dtype
     device: torch.device
+    input_keys: Sequence[str] = ()
 
     def move_to_device(self) -> None:
         self.model.to(self.device)
@@ -79,9 +81,9 @@ class ValidationStep:
                 f"ValidationLoss needs a criterion for {type(model).__name__}: pass the clients' training loss, "
                 "such as torch.nn.functional.cross_entropy. A Hugging Face model needs none if its batches are mappings"
             )
-        tensors = {key: value for key, value in batch.items() if isinstance(value, Tensor)}
+        tensors = {"labels" if key == "label" else key: part for key, part in batch.items() if isinstance(part, Tensor)}
         with divisors:
-            result = model(**{"labels" if key == "label" else key: value for key, value in tensors.items()})
+            result = model(**self._select_keywords(tensors, tensors))
         return _read_loss(result if isinstance(result, Mapping) else None)
 
     def _transfer_batch(self, batch: Any) -> Any:
@@ -110,20 +112,49 @@ class ValidationStep:
         """Return the model's arguments, as a sequence or by keyword, and the targets. Raises DataError without any."""
         if isinstance(batch, list | tuple) and len(batch) > 1:
             *inputs, targets = batch
-            return inputs[0] if isinstance(inputs[0], Mapping) else inputs, targets
+            if self.input_keys:
+                return self._select_given(inputs[0]), targets
+            return self._select_keywords(inputs[0], inputs[0]) if isinstance(inputs[0], Mapping) else inputs, targets
         need = "ValidationLoss needs batches (inputs, targets), or with the key 'label'"
         if not isinstance(batch, Mapping):
             raise DataError(f"{need}, got no targets")
         tensors = {name: value for name, value in batch.items() if isinstance(value, Tensor)}
-        for key in TARGET_KEYS:
-            if key in batch:
-                tensors.pop(key, None)
-                return tensors if len(tensors) > 1 else list(tensors.values()), batch[key]
-        arguments = [name for name in signature(self.model.forward).parameters if name in tensors]
-        columns = ", ".join(f"b[{name!r}]" for name in dict.fromkeys([*arguments, *tensors]))
-        line = f"[({columns}) for b in data]"
-        hint = ", where data is a loader, a Dataset or a list of dicts"
-        raise DataError(f"{need}, got the keys {list(batch)}: with the targets last, pass {line}{hint}")
+        label = next((key for key in TARGET_KEYS if key in batch), None)
+        if label is None:
+            arguments = [name for name in _read_signature(self.model).parameters if name in tensors]
+            columns = ", ".join(f"b[{name!r}]" for name in dict.fromkeys([*arguments, *tensors]))
+            line = f"[({columns}) for b in data], where data is a loader, a Dataset or a list of dicts"
+            raise DataError(f"{need}, got the keys {list(batch)}: with the targets last, pass {line}")
+        if self.input_keys:
+            return self._select_given(batch), batch[label]
+        tensors.pop(label, None)
+        if len(tensors) == 1:
+            return list(tensors.values()), batch[label]
+        return self._select_keywords({key: batch[key] for key in batch if key != label}, tensors), batch[label]
+
+    def _select_keywords(self, columns: Mapping[str, Any], tensors: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the columns that `forward` names, or the tensors for its `**kwargs`. Raises DataError for too few."""
+        forward = _read_signature(self.model)
+        takes_any = any(parameter.kind == parameter.VAR_KEYWORD for parameter in forward.parameters.values())
+        keywords = tensors if takes_any else {key: columns[key] for key in columns if key in forward.parameters}
+        with suppress(TypeError):  # an argument is missing
+            if forward.bind(**keywords).arguments:
+                return keywords
+        choices = " or ".join(f"inputs={key!r}" for key in tensors or columns)
+        raise DataError(
+            f"ValidationLoss cannot tell which keys forward({', '.join(forward.parameters)}) needs: with a criterion, "
+            f"pass {choices:.300}, or a list of keys in the order of these arguments"
+        )
+
+    def _select_given(self, columns: Any) -> Any:
+        """Return the values of `inputs`: by keyword if `forward` has these names, and otherwise in their order."""
+        keys = list(columns) if isinstance(columns, Mapping) else []
+        if not all(key in keys for key in self.input_keys):
+            raise DataError(f"inputs={list(self.input_keys)} must be keys of each batch, which has {keys}: correct it")
+        selected = {key: columns[key] for key in self.input_keys}
+        parameters = _read_signature(self.model).parameters
+        takes_order = any(parameter.kind < parameter.KEYWORD_ONLY for parameter in parameters.values())
+        return list(selected.values()) if takes_order and selected.keys() - parameters.keys() else selected
 
 
 class _Divisors(TorchFunctionMode):
@@ -142,6 +173,12 @@ class _Divisors(TorchFunctionMode):
             self.divisors.append(divisor)
             self.is_weighted |= divisor != max(targets.numel(), 1)
         return result
+
+
+def _read_signature(model: nn.Module) -> Signature:
+    with suppress(ValueError):  # a scripted module has none
+        return signature(model.forward)
+    return signature(model.__call__)
 
 
 def _overrides_hooks(model: Any) -> bool:
