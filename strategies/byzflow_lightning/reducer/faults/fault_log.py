@@ -89,6 +89,7 @@ class FaultLog:
     _clipped_steps: Mapping[int, int] = {}  # by rank
     _skip_reasons: frozenset[str] = frozenset()
     _delays: Sequence[str] = ()  # a sentence for each slow rank
+    _metric_gaps = ""  # a remark on the ranks whose metrics lie far from the others'
     _ending = ""  # the error that ended this training
     _spawned_verdict: Verdict | None = None  # in a process that only spawns the ranks, or in a copy
     _uuids: Mapping[int, str] = {}  # of the GPUs, by rank: under SLURM, each task calls its own cuda:0
@@ -258,6 +259,10 @@ def note_delays(fault_log: FaultLog, delays: Sequence[str]) -> None:
     fault_log._delays = delays
 
 
+def note_metric_gaps(fault_log: FaultLog, remark: str) -> None:
+    fault_log._metric_gaps = remark
+
+
 def count_suspects(fault_log: FaultLog) -> int:
     """Return the number of ranks with a recent fault. Only the rank that writes knows them."""
     return len(fault_log._suspects)
@@ -368,6 +373,7 @@ def begin_training(fault_log: FaultLog, record: Record | None = None) -> None:
     fault_log._resumed_step = None
     fault_log._earlier_record = deepcopy(record)
     fault_log._delays = ()
+    fault_log._metric_gaps = ""
     fault_log._ending = ""
 
 
@@ -497,6 +503,8 @@ def _describe_training(fault_log: FaultLog, record: Record, excuses: Mapping[str
     if delays := fault_log._delays:
         rest = [f"{len(delays) - MAX_DELAYS} more ranks were slow."] if len(delays) > MAX_DELAYS else []
         training["delays"] = " ".join([*delays[:MAX_DELAYS], *rest, CHECK_SPEED])
+    if fault_log._metric_gaps:
+        training["metric gaps"] = fault_log._metric_gaps
     if fault_log._ending:
         training["ended early"] = fault_log._ending
     if fault_log._replay_coverage is not None:
