@@ -48,7 +48,7 @@ def test_json_lines_hold_the_whole_report(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["m.csv", "m.jsonl"])
-def test_a_full_disk_costs_rounds_and_no_run(tmp_path: Path, name: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_full_disk_costs_no_round_and_no_run(tmp_path: Path, name: str, caplog: pytest.LogCaptureFixture) -> None:
     """A limit on the size of files stands for the disk. It ends within a line."""
     file = tmp_path / name
     original_limit = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -66,7 +66,7 @@ def test_a_full_disk_costs_rounds_and_no_run(tmp_path: Path, name: str, caplog: 
     assert re.search(rf"{re.escape(str(file))} .*round 2 .*File too large", warning)
     assert whole.endswith(b"\n")
     assert file.read_bytes().startswith(whole)
-    assert len(file.read_text().splitlines()) == len(whole.splitlines()) + 1
+    assert len(file.read_text().splitlines()) == len(whole.splitlines()) + 3
 
 
 def test_an_invalid_suffix_or_path_is_an_error(tmp_path: Path) -> None:
