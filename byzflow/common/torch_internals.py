@@ -138,6 +138,10 @@ def iter_child_tables(modules: list[nn.Module]) -> Iterator[Any]:
     return map(attrgetter("_modules"), modules)
 
 
+def has_hooks(module: nn.Module) -> bool:
+    return has_forward_hooks(module) or bool(module._backward_hooks or module._backward_pre_hooks)
+
+
 def has_forward_hooks(module: nn.Module) -> bool:
     return bool(module._forward_hooks or module._forward_pre_hooks)
 

@@ -1,10 +1,14 @@
-"""The keys that made a run's model. A finished run gives that model to no others."""
+"""The keys and the data that made a run's model. A finished run gives that model to no others."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 
-from byzflow.config.config import OUTPUT_KEYS, Config, flatten_keys
+from byzflow.aggregation.state import hash_tensors
+from byzflow.config.config import OUTPUT_KEYS, Config, flatten_keys, is_data_path
+from byzflow.config.data import Pair
+from byzflow.learning.datasets import Split
 
 SECTIONS = ("federation", "clusters", "nodes", "data", "model", "training", "aggregation", "attack")
 # These say where and how fast a run trains.
@@ -13,6 +17,8 @@ LOCAL_KEYS = (
     *("federation.lockstep", "nodes.addresses", "nodes.backend", "nodes.workers", "nodes.max_restarts"),
     *("data.root", "training.device", *OUTPUT_KEYS),
 )
+SPLIT_ARRAYS = ("train_x", "train_y", "test_x", "test_y", "groups", "test_groups")
+DIGEST_LENGTH = 16
 
 
 def describe_settings(config: Config) -> dict[str, str]:
@@ -23,3 +29,14 @@ def describe_settings(config: Config) -> dict[str, str]:
         if key.partition(".")[0] in SECTIONS and not is_local:
             settings[key] = repr(Path(value).name if isinstance(value, str) else value)
     return settings
+
+
+def compute_data_digest(config: Config, split: Split, holdouts: Mapping[str, Pair]) -> str:
+    """Return a digest of the samples that this process has loaded. Only its own checkpoint holds it."""
+    name = config.data.name
+    if ":" not in name and not is_data_path(name):  # the last digits of generated samples depend on the processor
+        return name
+    arrays = {key: array for key in SPLIT_ARRAYS if (array := getattr(split, key)) is not None}
+    for part, (x, y) in holdouts.items():
+        arrays |= {f"{part} x": x, f"{part} y": y}
+    return hash_tensors(arrays)[:DIGEST_LENGTH]

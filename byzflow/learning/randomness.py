@@ -10,6 +10,7 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch import nn
 
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.operators import seeded
@@ -74,6 +75,20 @@ def randomize_generator(generator: torch.Generator) -> None:
     state = generator.manual_seed(secrets.randbits(63)).get_state()
     state.numpy()[TORCH_HEADER_BYTES:].view(np.uint64)[:MERSENNE_WORDS] = _draw_state_words()
     generator.set_state(state)
+
+
+def randomize_own_generators(module: nn.Module) -> None:
+    """Give new states to the generators that layers hold. Their constructors may have drawn from a shared seed."""
+    for layer in module.modules():
+        for value in vars(layer).values():
+            if isinstance(value, torch.Generator) and value.device.type == "cpu":
+                randomize_generator(value)
+            elif isinstance(value, torch.Generator):
+                value.manual_seed(secrets.randbits(63))
+            elif isinstance(value, np.random.Generator):
+                value.bit_generator.state = type(value.bit_generator)().state
+            elif isinstance(value, np.random.RandomState | random.Random):
+                value.seed()
 
 
 def _draw_state_words() -> NDArray[np.uint32]:

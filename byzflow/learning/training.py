@@ -85,7 +85,9 @@ def make_optimizer(module: nn.Module) -> torch.optim.Optimizer:
 
 
 def can_draw_random_numbers(module: nn.Module) -> bool:
-    """Return whether a forward pass may draw random numbers. Modules that are not torch's own always may."""
+    """Return whether a forward pass may draw random numbers. Hooks and modules of the user's own always may."""
+    if any(map(torch_internals.has_hooks, module.modules())):
+        return True
     return any(
         not type(layer).__module__.startswith("torch.nn.")
         or torch_internals.is_dropout(layer)
