@@ -283,5 +283,5 @@ def test_a_checkpoint_that_would_be_ignored_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(FederationError, match=r"Robust.*outermost"):
         run_strategy(DifferentialPrivacyServerSideFixedClipping(inside, 1e-9, 10.0, CLIENTS), make_grid())
     run_strategy(inside, make_grid(), rounds=1)
-    with pytest.raises(FederationError, match=r"one run.*another Robust"):
+    with pytest.raises(FederationError, match="same folder to resume"):
         run_strategy(inside, make_grid(), rounds=2)

@@ -70,7 +70,8 @@ class ResumableRun(Strategy):
         self.file = folder.file
         if run.resumable is not None:
             raise FederationError(
-                f"{self.file} holds one run: make another Robust, with another folder, for the next one"
+                f"a Robust runs only once with {self.file}: make a new Robust with the same folder to resume that run, "
+                "or with another folder to begin a new one"
             )
         self._run = run
         self._folder = folder
