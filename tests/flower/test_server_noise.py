@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import copy
 import errno
+import inspect
 import re
 from itertools import pairwise
 
 import numpy as np
 import pytest
 from flwr.app import MetricRecord
+from flwr.common import ndarrays_to_parameters
 from flwr.server import strategy as older
 from flwr.serverapp import strategy as newer
 from flwr.serverapp.strategy import FedAvg
 
 from byzflow.aggregation import state as memory
-from byzflow.errors import CheckpointError, SpecError
+from byzflow.errors import ArgumentError, CheckpointError, SpecError
 from byzflow_flower import LocalGrid, Robust, legacy
 from tests.flower import comparison
 from tests.flower.federation import (
@@ -168,6 +171,78 @@ def test_each_wrapper_and_order_that_would_break_the_guarantee_is_refused(api, s
     app = comparison.StrategyAndClients(lambda: wrap_with_dp_clipping(side, robust(api.FedAvg()), CLIENTS, api=api))
     with pytest.raises(SpecError, match=f"{NO_GUARANTEE} with Robust inside DifferentialPrivacy{side}"):
         comparison.run_app(app, 1)
+
+
+class SavingFedAvg(FedAvg):
+    def aggregate_train(self, server_round, replies):
+        self.saved, metrics = super().aggregate_train(server_round, replies)
+        return self.saved, metrics
+
+
+class CheckingFedAvg(FedAvg):
+    def _check_and_log_replies(self, replies, *args, **kwargs):
+        self.saved = replies
+        return super()._check_and_log_replies(replies, *args, **kwargs)
+
+
+class SamplingFedAvg(FedAvg):
+    def configure_train(self, *args):
+        return super().configure_train(*args)
+
+
+def make_inner_strategies(api):
+    """Return one of each of Flower's strategies, by name."""
+    required = {"client_learning_rate": 0.1, "proximal_mu": 0.1, "initial_parameters": ndarrays_to_parameters([])}
+    strategies = {}
+    for name in api.__all__:
+        kind = getattr(api, name)
+        if isinstance(kind, type) and issubclass(kind, api.Strategy) and not inspect.isabstract(kind):
+            parameters = inspect.signature(kind).parameters
+            if "strategy" not in parameters:
+                strategies[name] = kind(**{key: value for key, value in required.items() if key in parameters})
+    return strategies
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("side", CLIPPING_SIDES)
+@pytest.mark.parametrize("api", [newer, older], ids=["newer", "older"])
+def test_each_strategy_inside_each_wrapper_is_refused_or_keeps_the_bound(api, side):
+    robust = Robust if api is newer else legacy.Robust
+    strategies = make_inner_strategies(api)
+    assert {"FedAvg", "FedAdam", "FedAdagrad", "FedAvgM", "FedMedian", "QFedAvg"} <= strategies.keys()
+    if api is newer:
+        strategies |= {kind.__name__: kind() for kind in (SavingFedAvg, CheckingFedAvg, SamplingFedAvg)}
+    accepted = set()
+    for name, inner in strategies.items():
+        inner.fraction_evaluate = 0.0
+        try:
+            runs = [robust(wrap_with_dp_clipping(side, copy.deepcopy(inner), 4, api=api)) for _ in range(2)]
+        except (SpecError, ArgumentError) as error:
+            assert NO_GUARANTEE in str(error) or "sends trees" in str(error)  # noqa: PT017
+            continue
+        accepted.add(name)
+        models = [
+            run_round_with_fixed_noise(run, [first, *WORST_CASE_REPLIES[:3]], ZERO_MODEL)
+            for run, first in zip(runs, [{"w": np.float32([1e6])}, ZERO_MODEL], strict=True)
+        ]
+        assert measure_l2_distance(*models) == pytest.approx(1 / 4, rel=1e-4)
+    is_supported = api is newer and side in FIXED_CLIPPING_SIDES
+    assert accepted == ({"FedAvg", "FedProx", "SamplingFedAvg"} if is_supported else set())
+
+
+@pytest.mark.parametrize("aggregator", ["auto", PRIVATE_AGGREGATOR])
+def test_a_step_before_the_noise_is_named_and_no_guarantee_is_logged(aggregator, caplog):
+    with caplog.at_level("INFO", "flwr"), pytest.raises(SpecError, match=r"SavingFedAvg\.aggregate_train.*evaluate_fn"):
+        Robust(wrap_with_dp_clipping("ServerSideFixed", SavingFedAvg()), aggregator)
+    assert "preserves" not in caplog.text
+
+
+def test_a_step_that_is_replaced_later_is_refused_before_training():
+    inner = FedAvg()
+    robust = Robust(wrap_with_dp_clipping("ServerSideFixed", inner))
+    inner.aggregate_train = newer.FedAdam().aggregate_train
+    with pytest.raises(SpecError, match=r"FedAvg\.aggregate_train"):
+        run_round_with_fixed_noise(robust, [], ZERO_MODEL)
 
 
 def test_a_wrapper_without_noise_promises_nothing(caplog):

@@ -1,8 +1,9 @@
 """Flower's wrappers for differential privacy: the one combination whose guarantee holds. All others are refused.
 
 Flower's noise is made for a mean that one of n clients moves by at most the clipping norm / n. Only "clipping | mean"
-with a fixed divisor is such a mean. The noise comes from the system's generator, because
-Flower would take NumPy's, which is not cryptographic and which any code of the app may seed.
+with a fixed divisor is such a mean, and only if the strategy inside the wrapper leaves it unchanged. The noise comes
+from the system's generator, because Flower would take NumPy's, which is not cryptographic and which any code of the app
+may seed.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Any
 import numpy as np
 import torch
 from flwr.app import ArrayRecord
+from flwr.serverapp.strategy import FedAvg
 from numpy.typing import NDArray
 
 import byzflow
@@ -26,7 +28,7 @@ from byzflow.engine.result import Aggregation
 from byzflow.errors import CheckpointError, SpecError
 from byzflow.registry.auto import expand_auto, names_auto
 from byzflow_flower.arrays.npy import encode_array
-from byzflow_flower.internals import NOISE_STEP
+from byzflow_flower.internals import CHECK_REPLIES_STEP, NOISE_STEP
 from byzflow_flower.robust.metric_functions import is_from_flower
 from byzflow_flower.robust.wrapping import list_nested_strategies
 
@@ -65,8 +67,7 @@ class ServerNoise:
 
     def check_aggregator(self, operator: byzflow.Operator, options: Sequence[str] = ()) -> None:
         """Raise SpecError unless the aggregator is the proven one. `options` are settings that would change it."""
-        if not _can_keep_guarantee(self.wrapper):
-            raise SpecError(describe_false_guarantee(self.wrapper, operator))
+        _check_wrapper(self.wrapper, operator)
         if options or operator.parts != byzflow.parse(_format_proven_aggregator(self.wrapper)).parts:
             raise SpecError(
                 f"{DOES_NOT_HOLD} with {' and '.join(options) or operator}: {_describe_remedies(self.wrapper)}"
@@ -139,8 +140,8 @@ def choose_private_aggregator(strategy: object, aggregator: Any, has_f: bool) ->
     noisy = find_noisy_wrappers(strategy)
     if not noisy or not names_auto(aggregator):
         return aggregator
-    if not _can_keep_guarantee(noisy[0]):
-        raise SpecError(describe_false_guarantee(noisy[0], aggregator))
+    for wrapper in noisy:
+        _check_wrapper(wrapper, aggregator)
     chain = _format_proven_aggregator(noisy[0])
     if has_f:
         raise SpecError(
@@ -168,6 +169,11 @@ def find_server_noise(strategy: object, operator: byzflow.Operator, options: Seq
 
 
 def describe_false_guarantee(wrapper: Any, aggregator: object) -> str:
+    if _can_keep_guarantee(wrapper) and (step := _find_step_before_noise(wrapper)):
+        return (
+            f"{DOES_NOT_HOLD} with {step}, which gets the mean before the noise is added: put FedAvg or FedProx "
+            "inside the wrapper, and save models in the evaluate_fn of start"
+        )
     return f"{DOES_NOT_HOLD} with {aggregator} around {type(wrapper).__name__}: {_describe_remedies(wrapper)}"
 
 
@@ -197,6 +203,23 @@ def allow_zero_step(wrappers: Sequence[Any]) -> Iterator[None]:
     finally:
         for wrapper in clipping:
             wrapper.clipping_norm = float(wrapper.clipping_norm)
+
+
+def _check_wrapper(wrapper: Any, aggregator: object) -> None:
+    if not _can_keep_guarantee(wrapper) or _find_step_before_noise(wrapper):
+        raise SpecError(describe_false_guarantee(wrapper, aggregator))
+
+
+def _find_step_before_noise(wrapper: Any) -> str:
+    """Return a method of the wrapper's strategy that is not FedAvg's own and gets the mean without noise, or "".
+
+    A server optimizer lengthens one client's share of that mean, and a method that saves it publishes it.
+    """
+    inner = wrapper.strategy
+    for name in ("aggregate_train", CHECK_REPLIES_STEP):
+        if name in vars(inner) or getattr(type(inner), name, None) is not getattr(FedAvg, name):
+            return f"{type(inner).__name__}.{name}"
+    return ""
 
 
 def _can_keep_guarantee(wrapper: Any) -> bool:
