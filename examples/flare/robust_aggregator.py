@@ -43,17 +43,20 @@ class RobustAggregator(ModelAggregator):
         return FLModel(params_type=ParamsType.DIFF, params=outcome.value, metrics=metrics or None)
 
     def _summarize_metrics(self) -> dict[str, float]:
-        """Return the clipped mean of each metric that more than 2f sites report, so that f of them cannot decide it."""
+        """Return the weighted mean of each metric, and "robust-NAME", which f sites cannot decide."""
         columns: dict[str, dict[str, float]] = defaultdict(dict)
         for site, metrics in self._metrics.items():
             for name, value in metrics.items():
-                if _is_number(value):
+                if _is_number(value) and not name.startswith("robust-"):  # no site may write a trimmed estimate
                     columns[name][site] = float(value)
-        return {
-            name: summarize_scores(list(scores.values()), [self._steps[site] for site in scores], self.f)
-            for name, scores in columns.items()
-            if len(scores) > 2 * self.f
-        }
+        summary = {}
+        for name, scores in columns.items():
+            values = list(scores.values())
+            steps = [self._steps[site] for site in scores]
+            summary[name] = summarize_scores(values, steps, f=0)
+            if len(scores) > 2 * self.f:
+                summary[f"robust-{name}"] = summarize_scores(values, steps, self.f)
+        return summary
 
     def reset_stats(self) -> None:
         """Forget this round's updates. The server keeps its evidence on each site."""

@@ -13,8 +13,7 @@ from byzflow.errors import FederationError, RowsError, SpecError
 from byzflow.registry.spec import parse
 from byzflow_flower import ClientLoss, Robust
 from byzflow_flower.arrays.sent_model import SentModel
-from byzflow_flower.robust import handover, parts, stragglers
-from byzflow_flower.robust.claim_guard import ClaimGuard
+from byzflow_flower.robust import parts, stragglers
 from byzflow_flower.robust.differences import ReplyReader
 from byzflow_flower.robust.handover import Handover, StepFailed
 from byzflow_flower.robust.metric_functions import call_with_fallbacks
@@ -23,7 +22,15 @@ from byzflow_flower.robust.replies import Reply, ReplyValidator
 from byzflow_flower.robust.scores import Scores
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.update_loss import choose_array_f
-from tests.flower.federation import make_client, make_grid, make_grid_from_update, make_reply, run_strategy, to_record
+from tests.flower.federation import (
+    make_client,
+    make_client_with_metrics,
+    make_grid,
+    make_grid_from_update,
+    make_reply,
+    run_strategy,
+    to_record,
+)
 
 ARRAYS = {"a": np.array([4.0, 0]), "b": np.zeros(1), "running_var": np.ones(1)}
 WITHOUT_B = {name: ARRAYS[name] for name in ("a", "running_var")}
@@ -171,7 +178,7 @@ def test_with_validation_the_buffers_tolerate_any_minority(spec, replies, f):
 def hand_over(values, f=2):
     messages = [make_message(node, config=MetricRecord({"value": value})) for node, value in enumerate(values)]
     replies = [Reply(message, "metrics", message.content["metrics"], 1) for message in messages]
-    return Handover(replies, Scores("examples", f, None, {}), f, "agreed", ClaimGuard("capped"))
+    return Handover(replies, Scores([], "examples", f, None, {}), f, is_protected=True)
 
 
 @pytest.mark.parametrize(
@@ -188,7 +195,7 @@ def test_an_error_of_the_strategy_skips_the_step_only_if_protection_may_have_cau
         raise error
 
     with pytest.raises(expected):
-        hand_over(values).call_strategy(SimpleNamespace(aggregate_train=fail), "train", 1, is_own_step=False)
+        hand_over(values).call_strategy(SimpleNamespace(aggregate_train=fail), 1, is_steering=False)
 
 
 @pytest.mark.parametrize(("failed", "is_honest"), [(2, False), (3, True)])
@@ -196,31 +203,19 @@ def test_a_withheld_value_is_no_attack_if_more_than_3f_clients_reply(failed, is_
     assert hand_over([1, 2, 3, 4] + [nan] * failed).has_honest_disagreement == is_honest
 
 
-def test_the_numbers_of_a_large_array_are_no_claims(monkeypatch):
-    monkeypatch.setattr(handover, "MAX_CLAIMED_ARRAY_SIZE", 1)
-    assert list(handover._flatten_arrays(make_message(0).content).values()) == [None, [0], [1]]
-
-
 @pytest.mark.parametrize("protected", [[], ["other form"], [1]])
 def test_a_metric_function_that_fails_on_any_values_of_the_usual_form_ends_the_run(protected):
     if protected == [1]:
         with pytest.raises(ZeroDivisionError):
-            call_with_fallbacks(lambda values: 1 / 0, [1], protected, type)
+            call_with_fallbacks(lambda values: 1 / 0, [1], lambda: protected, type)
     else:
-        assert call_with_fallbacks(lambda values: 1 / 0, [1], protected, type) is None
+        assert call_with_fallbacks(lambda values: 1 / 0, [1], lambda: protected, type) == {}
 
 
 def make_inner_strategy(strategy):
     inner = Robust(strategy, "median", f=2)._run.wrapped
     inner._model = make_model()
     return inner
-
-
-@pytest.mark.parametrize(("median", "is_named"), [(21.0, False), (21.1, True), (19.0, False), (18.9, True)])
-def test_a_clipped_score_is_named_if_it_is_over_five_percent_from_the_mean(median, is_named):
-    values = [(median, 1), (median, 1), (20 - (median - 20), 2)]
-    replies = [SimpleNamespace(metrics={"loss": value}, examples=examples, node_id=0) for value, examples in values]
-    assert bool(Scores("examples", 1, None, {}).describe_gap(replies)) == is_named
 
 
 def test_too_few_replies_that_look_like_differences_skip_the_round():
@@ -279,25 +274,21 @@ def test_the_distances_of_a_large_model_are_estimated_from_spans_of_all_arrays(m
     assert distances.tolist() == pytest.approx([20, 60])
 
 
-class OwnEvaluation(FedAvg):
-    def aggregate_evaluate(self, server_round, replies):
-        return MetricRecord({"seen": sorted(reply.content["metrics"]["accuracy"] for reply in replies)})
-
-
-@pytest.mark.parametrize(("asked", "distinct"), [(3, 1), (4, 2), (5, 1), (7, 3)])
-def test_an_evaluation_of_fewer_than_2f_plus_one_clients_tolerates_their_largest_minority(asked, distinct):
-    strategy = Robust(OwnEvaluation(), "median", f=2, strategy_metrics="clipped")
-    grid = make_grid(asked)
+@pytest.mark.parametrize(("asked", "expected"), [(3, 1), (4, 2.5), (5, 4), (7, 69 / 7)])
+def test_an_evaluation_of_fewer_than_2f_plus_one_clients_tolerates_their_largest_minority(asked, expected):
+    strategy = Robust(FedAvg(), "median", f=2)
+    sites = {place: make_client_with_metrics({"num-examples": 1, "score": place**2}) for place in range(asked)}
+    grid = make_grid(asked, sites)
     replies = grid.send_and_receive(strategy.configure_evaluate(1, to_record(ARRAYS), ConfigRecord(), grid))
-    assert len(set(strategy.aggregate_evaluate(1, replies)["seen"])) == distinct
+    assert strategy.aggregate_evaluate(1, replies)["robust-score"] == pytest.approx(expected)
 
 
 def test_an_error_of_the_strategy_on_an_unknown_label_skips_the_step():
     messages = [make_message(node, config=ConfigRecord({"site": name})) for node, name in enumerate("abcde")]
     replies = [Reply(message, "metrics", message.content["metrics"], 1) for message in messages]
-    labelled = Handover(replies, Scores("examples", 2, None, {}), 2, "agreed", ClaimGuard("capped"))
+    labelled = Handover(replies, Scores([], "examples", 2, None, {}), 2, is_protected=True)
     with pytest.raises(StepFailed, match="unknown 'site'"):
-        labelled.call_strategy(SimpleNamespace(aggregate_train=lambda *arguments: {}["a"]), "train", 1, False)
+        labelled.call_strategy(SimpleNamespace(aggregate_train=lambda *arguments: {}["a"]), 1, is_steering=False)
 
 
 @pytest.mark.parametrize(("seconds", "timeouts"), [(98.9, 0), (99, 1)])

@@ -43,6 +43,7 @@ from byzflow_flower.cli.try_run import OwnLoop, TrialRun
 from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.grids.attacked import AttackedGrid, NobodyAttacked, check_attack_happened
 from byzflow_flower.mods.poisoning import BACKDOOR, POISON_REQUESTS_READ
+from byzflow_flower.robust.scores import ROBUST_PREFIX
 
 CREATE_APP = "`byzflow new flower-app my-app` creates one"
 MAX_COPIED_BYTES = 500 * 2**20
@@ -176,7 +177,8 @@ def _collect_trials(
 def _choose_metric(metric: str | None, curves: Mapping[str, Sequence[float]]) -> str:
     """Return the metric to show. Raises ByzflowError if the app did not report it after a round."""
     if metric is None:
-        metric = next((name for word in ("acc", "loss") for name in curves if word in name.lower()), None)
+        names = [name for name in curves if not name.startswith(ROBUST_PREFIX)]  # the unprotected app lacks these
+        metric = next((name for word in ("acc", "loss") for name in names if word in name.lower()), None)
     if metric is None or metric not in curves:
         raise ByzflowError(_describe_missing_metric(metric, curves))
     if len(curves[metric]) < 2:
@@ -199,7 +201,7 @@ def _build_outcome(plan: Plan, metric: str, cells: Sequence[Cell], started: floa
 
 def _describe_missing_metric(metric: str | None, reported: Iterable[str]) -> str:
     """Return the message for a metric that the app lacks. The metrics that `Robust` adds are not the app's."""
-    names = ", ".join(name for name in reported if not name.startswith("robust-"))
+    names = ", ".join(name for name in reported if not name.startswith(ROBUST_PREFIX))
     if not names:
         return (
             "the app reports no metric: pass evaluate_fn to the strategy's start(), "

@@ -93,7 +93,6 @@ class TrialRun:
 
     def _start(self, own: Strategy, *args: Any, **kwargs: Any) -> Result:
         strategy = own.strategy if isinstance(own, Robust) else own
-        _force_mean_metrics(strategy)
         call = StartCall(type(strategy), args, kwargs)
         if self._aggregator != PLAIN:
             find_loss = partial(find_reported_loss, strategy, call, range(self._plan.f, self._plan.clients))
@@ -147,7 +146,7 @@ class TrialRun:
             f = None if callable(self._loss) else self._f
         elif aggregator == AUTO and self._loss is None and not is_private:
             f = self._f
-        return options | {"aggregator": rule, "f": f, "function_metrics": "raw", "server_loss": self._loss}
+        return options | {"aggregator": rule, "f": f, "server_loss": self._loss}
 
     def _aim_attack(self, strategy: Any) -> None:
         if isinstance(self.grid, AttackedGrid) and isinstance(strategy, Robust):
@@ -219,18 +218,6 @@ def _find_older_loss(server: Server, evaluate_fn: Any) -> tuple[Any, str]:
     if parameters is None:
         raise NoLoss("The app has no model at the server: pass initial_parameters and evaluate_fn to its strategy.")
     return find_server_loss(evaluate_fn, to_record(parameters))
-
-
-def _force_mean_metrics(strategy: Any) -> None:
-    """Let the strategy average metrics with `Robust`, too, which replaces Flower's own function by clipped means.
-
-    Here all metrics are honest, and the results must be comparable.
-    """
-    strategy = find_innermost(strategy)
-    for name in ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn"):
-        function: Any = getattr(strategy, name, None)
-        if getattr(function, "__module__", "").startswith("flwr."):
-            setattr(strategy, name, partial(function))  # so it is not a function of Flower's module
 
 
 def _install_round_callback(strategy: Any, on_round: Callable[[int], None]) -> None:

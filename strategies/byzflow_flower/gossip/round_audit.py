@@ -21,6 +21,7 @@ from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.round_audit import Rejection, RoundAudit
 from byzflow_flower.gossip.client import PeerModel
 from byzflow_flower.robust.checkpoint import Evaluate
+from byzflow_flower.robust.scores import ROBUST_PREFIX
 
 
 @dataclass(frozen=True)
@@ -100,10 +101,8 @@ def compute_consensus(initial: SentModel, models: Sequence[PeerModel]) -> tuple[
     return initial.apply_update(centre, compute_median_buffers(initial, models)), math.sqrt(np.median(squares))
 
 
-def evaluate_median_metrics(
-    evaluate: Evaluate, server_round: int, models: Iterable[ArrayRecord]
-) -> MetricRecord | None:
-    """Return the median of each metric over the models; None without a metric.
+def evaluate_models(evaluate: Evaluate, server_round: int, models: Iterable[ArrayRecord]) -> MetricRecord:
+    """Return the mean of each metric over the models, and its median as "robust-NAME".
 
     Lists, NaN and Inf are ignored.
     """
@@ -112,4 +111,6 @@ def evaluate_median_metrics(
         for name, value in (evaluate(server_round, model) or {}).items():
             if not isinstance(value, list) and math.isfinite(value):
                 values.setdefault(name, []).append(value)
-    return MetricRecord({name: float(np.median(series)) for name, series in values.items()}) if values else None
+    means = {name: float(np.mean(series)) for name, series in values.items()}
+    medians = {ROBUST_PREFIX + name: float(np.median(series)) for name, series in values.items()}
+    return MetricRecord({**means, **medians})

@@ -41,7 +41,7 @@ from byzflow_flower.gossip.round_audit import (
     GossipRound,
     compute_consensus,
     describe_changes,
-    evaluate_median_metrics,
+    evaluate_models,
     judge_gossip_round,
     list_states,
 )
@@ -158,7 +158,8 @@ class GossipStrategy:
     ) -> Result:
         """Run the rounds, as `start` of a Flower strategy does.
 
-        `evaluate_fn` is called with each node's model, so n times per round, and the median of each metric is reported.
+        `evaluate_fn` is called with each node's model, so n times per round. A metric is the mean over the models,
+        which one node can spoil, and "robust-NAME" is their median.
         The result's arrays are the coordinate-wise median of all models. The log ends with the verdict.
 
         Raises ByzflowError if too few nodes connect, or if no node can train or mix in the first round.
@@ -210,10 +211,10 @@ class GossipStrategy:
             self._record_round(judge_gossip_round(self.audit[-1], neighbours, accused))
             flags = {f"gossip-rejected/{entry.node_id}": 1 for entry in self.audit[-1].rejected}
             result.train_metrics_clientapp[server_round] = MetricRecord({"consensus-distance": distance, **flags})
-            if evaluate_fn is not None and (
-                metrics := evaluate_median_metrics(evaluate_fn, server_round, self.models.values())
-            ):
-                log(INFO, "\t└──> Median over the nodes: %s", metrics)
+            if evaluate_fn is None:
+                continue
+            if metrics := evaluate_models(evaluate_fn, server_round, self.models.values()):
+                log(INFO, "\t└──> Evaluation of the nodes' models: %s", metrics)
                 result.evaluate_metrics_serverapp[server_round] = metrics
         if verdict := self.__verdict__():
             level = WARNING if needs_attention(verdict) else INFO

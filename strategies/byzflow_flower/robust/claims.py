@@ -1,4 +1,4 @@
-"""The values that a wrapped strategy gets in place of those that each client reports.
+"""The values that a wrapped strategy's `aggregate_train` gets in place of those that each client reports.
 
 A strategy may compute with any of them: FedNova divides by a number of steps, and QFedAvg weighs by a loss. So each
 value is one that f malicious clients cannot choose. A value is withheld if there is no such one.
@@ -10,13 +10,11 @@ import math
 import re
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-
-from byzflow.aggregation.reported_scores import compute_clipped_mean
 
 Claims = Mapping[Any, Any]
 """The values of one client by name: numbers, booleans, text, bytes, and lists of them."""
@@ -24,34 +22,22 @@ LABEL_PATTERN = re.compile(r"(?!(?i:inf|infinity|nan)\s*$)[^\W\d][\w .\-/]{0,63}
 """Text that names something, such as a site or a data set, and holds no numbers to compute with."""
 NO_LABEL = "unknown"
 NUMBER = "number"
-MAX_OWN_FACTOR = 10
-"""A client may keep a number between 0 and this many times the ends of the honest range."""
 
 
 @dataclass(frozen=True)
 class ProtectedClaims:
-    """The values for each client, and the names of those that are withheld or are each client's own label.
-
-    `replaced` has the client and the name of each number that was not plausible.
-    """
+    """The values for each client, and the names of those that are withheld or are each client's own label."""
 
     values: list[dict[Any, Any]]
     withheld: list[Any]
     labels: list[Any]
-    replaced: list[tuple[int, Any]] = field(default_factory=list)
 
 
-def protect_claims(
-    claims: Sequence[Claims], f: int, *, clip: bool = False, keep_plausible: bool = False
-) -> ProtectedClaims:
+def protect_claims(claims: Sequence[Claims], f: int) -> ProtectedClaims:
     """Return values for each client that f malicious clients cannot choose.
 
     All clients get the same names: those that more than half of them report, with one type and length. A number becomes
     the median, and another value the most common one. Labels that differ between honest clients stay.
-
-    With `clip`, each client keeps its own number, clipped to the range that is left without the f lowest and the f
-    highest. With `keep_plausible` too, a number between 0 and MAX_OWN_FACTOR times that range stays as it is. So f
-    clients can choose theirs within this bound. For f = 0, the bound is measured from the median.
 
     A name without a safe value is withheld from all clients: see `_find_agreed_value`.
     """
@@ -69,48 +55,9 @@ def protect_claims(
             continue
         else:
             values = [value] * len(claims)
-            if clip and _is_numeric(form):
-                if keep_plausible:
-                    own_values, replaced = _clip_implausible(reported, value, f)
-                    protected.replaced.extend((reporters[index], name) for index in replaced)
-                else:
-                    own_values = _clip_to_honest_range(reported, value, f)
-                for client, own in zip(reporters, own_values, strict=True):
-                    values[client] = own
         for client_values, client_value in zip(protected.values, values, strict=True):
             client_values[name] = list(client_value) if isinstance(client_value, list) else client_value
     return protected
-
-
-def clip_numbers(reported: Sequence[Any], f: int) -> list[Any]:
-    """Return numbers or lists within the range without the f lowest and f highest. NaN, a missing number, stays."""
-    numbers = np.array([list(map(as_float, _as_list(value))) for value in reported])
-    low, high = _find_honest_range(_as_matrix(reported), f)
-    return [_cast_like(reported, row) for row in np.where(np.isnan(low), numbers, numbers.clip(low, high))]
-
-
-def has_nan(value: Any) -> bool:
-    return any(math.isnan(as_float(item)) for item in _as_list(value))
-
-
-def omit_metric(metrics: Claims, name: str) -> dict[Any, Any]:
-    return {key: value for key, value in metrics.items() if key != name}
-
-
-def compute_median_metrics(claims: Sequence[Claims]) -> dict[Any, Any]:
-    """Return the median of the finite values of each number that most clients report."""
-    return compute_mean_metrics(claims, [1.0] * len(claims), f=len(claims))
-
-
-def compute_mean_metrics(claims: Sequence[Claims], weights: Sequence[float], f: int) -> dict[Any, Any]:
-    """Return the clipped mean of each number that most clients report, or more than 2f. Weights are finite and > 0."""
-    means: dict[Any, Any] = {}
-    for name, reporters, numbers in list_numeric_claims(claims):
-        is_majority = 2 * len(reporters) > len(claims)
-        if is_majority or len(reporters) > 2 * f:
-            mean = compute_clipped_mean(numbers, [weights[client] for client in reporters], f).tolist()
-            means.setdefault(name, mean if isinstance(claims[reporters[0]][name], list) else mean[0])
-    return means
 
 
 def list_numeric_claims(claims: Sequence[Claims]) -> list[tuple[Any, list[int], NDArray[np.float64]]]:
@@ -121,14 +68,6 @@ def list_numeric_claims(claims: Sequence[Claims]) -> list[tuple[Any, list[int], 
             numbers = _as_matrix([claims[client][name] for client in reporters])
             numeric.append((name, reporters, numbers))
     return numeric
-
-
-def compute_finite_mean(numbers: NDArray[np.float64], weights: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the weighted mean of the finite values of each column, or NaN."""
-    shares = (weights / weights.max())[:, None] * np.isfinite(numbers)
-    with np.errstate(all="ignore"):  # the mean of no values is NaN
-        mean: NDArray[np.float64] = (np.nan_to_num(numbers) * (shares / shares.sum(0))).sum(0)
-    return mean
 
 
 def get_value_layout(claims: Claims) -> frozenset[tuple[Any, Hashable]]:
@@ -218,51 +157,6 @@ def _has_distinct_labels(reported: Sequence[str], clients: int, f: int) -> bool:
         return False
     _, votes = _find_most_common(reported)
     return len(reported) - votes > f
-
-
-def _clip_to_honest_range(reported: Sequence[Any], agreed: Any, f: int) -> list[Any]:
-    """Return each client's numbers, clipped to the range that is left without the f lowest and the f highest.
-
-    NaN and Inf become `agreed`, and so do all numbers if too few are finite for a range.
-    """
-    numbers = _as_matrix(reported)
-    clipped = np.clip(numbers, *_find_honest_range(numbers, f))
-    return [_cast_like([agreed], row) for row in np.where(np.isfinite(clipped), clipped, _as_matrix([agreed]))]
-
-
-def _clip_implausible(reported: Sequence[Any], agreed: Any, f: int) -> tuple[list[Any], list[int]]:
-    """Return each client's own numbers if they are plausible, else clipped ones, and the indices of those changed."""
-    trim = f or (len(reported) - 1) // 2  # for f = 0, only the median is left of the range
-    clipped = _clip_to_honest_range(reported, agreed, trim)
-    values = list(reported)
-    replaced = []
-    for index, is_plausible in enumerate(_find_plausible(reported, trim)):
-        if not is_plausible:
-            values[index] = clipped[index]
-            if reported[index] != clipped[index]:
-                replaced.append(index)
-    return values, replaced
-
-
-def _find_plausible(reported: Sequence[Any], f: int) -> list[bool]:
-    """Return for each client whether all its numbers lie between 0 and MAX_OWN_FACTOR times the honest range.
-
-    All items of a list share one range. Negative numbers are plausible only if that range has some.
-    """
-    numbers = _as_matrix(reported)
-    low, high = _find_honest_range(numbers, f)
-    shrunk = numbers / MAX_OWN_FACTOR
-    return list(((low.min(initial=0) <= shrunk) & (shrunk <= high.max(initial=0))).all(1))
-
-
-def _find_honest_range(numbers: NDArray[np.float64], f: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Return the ends of each column without its f lowest and f highest finite values, or NaN if none is left."""
-    ordered = np.sort(numbers, axis=0)  # NaN comes last
-    finite = np.isfinite(numbers).sum(0)
-    columns = np.arange(numbers.shape[1])
-    low = ordered[min(f, len(ordered) - 1), columns]
-    high = ordered[np.maximum(finite - 1 - f, 0), columns]
-    return np.where(finite > 2 * f, low, np.nan), np.where(finite > 2 * f, high, np.nan)
 
 
 def _as_list(value: Any) -> Iterable[Any]:

@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from statistics import mode
-from typing import Any, Literal
+from typing import Any
 
-import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.exception import AggregationError
 
 from byzflow.errors import FederationError, format_error
-from byzflow_flower.arrays.npy import BadArray, encode_array, read_numeric
 from byzflow_flower.arrays.records import select_records
-from byzflow_flower.robust.claim_guard import ClaimGuard
-from byzflow_flower.robust.claims import MAX_OWN_FACTOR, Claims, ProtectedClaims, get_value_layout, protect_claims
+from byzflow_flower.robust.claims import get_value_layout, protect_claims
 from byzflow_flower.robust.metric_functions import (
     MetricFunction,
     call_with_fallbacks,
@@ -27,14 +23,10 @@ from byzflow_flower.robust.metric_functions import (
 )
 from byzflow_flower.robust.replies import Reply
 from byzflow_flower.robust.scores import Scores
-from byzflow_flower.robust.watched_reply import ReplyWatch
 from byzflow_flower.robust.wrapping import list_nested_strategies
 
-Step = Literal["train", "evaluate"]
-Protection = Literal["agreed", "clipped", "plausible", "own"]
 # Each client chooses the name of the record with its number of examples.
 MAIN_RECORD = None
-MAX_CLAIMED_ARRAY_SIZE = 1 << 16  # numbers; a larger array in a reply of an evaluation is withheld
 
 
 class StepFailed(FederationError):
@@ -50,87 +42,34 @@ class _Client:
 
 
 class Handover:
-    """The replies for one step of the wrapped strategy.
+    """The replies for the wrapped strategy's `aggregate_train`.
 
     Parameters
     ----------
     replies : the accepted ones.
-    scores : takes the place of Flower's own metric function.
+    scores : those of the replies.
     f : malicious clients to withstand.
-    protection : "agreed" gives all clients the same values, and "clipped" lets each keep numbers within the range of
-        honest ones: see `protect_claims`. "plausible" clips only numbers far outside of it. "own" protects nothing.
-    guard : chooses the values for the app's metric functions.
+    is_protected : whether all clients get the same values: see `protect_claims`. Otherwise each keeps its own.
     """
 
-    def __init__(
-        self, replies: Sequence[Reply], scores: Scores, f: int, protection: Protection, guard: ClaimGuard
-    ) -> None:
+    def __init__(self, replies: Sequence[Reply], scores: Scores, f: int, is_protected: bool) -> None:
         self._scores = scores
         self._weighted_by = scores.weighted_by
         self._f = f
-        self._guard = guard
-        self._warnings: dict[Hashable, str] = {}  # of changed values; they matter only to a step that reads them
-        self._examples_key = (MAIN_RECORD, MetricRecord, self._weighted_by)
+        self._is_protected = is_protected
         self._arrays_name, self._metrics_name = _find_usual_record_names(replies)
-        self._protected = self._protect_values(replies, protection)
+        claims = [_flatten_values(reply.message.content, reply.metrics_name) for reply in replies]
+        self._protected = protect_claims(claims, f)
         self._clients: list[_Client] = []
-        self._messages: list[Message] = []
-        self._has_true_sizes = True  # whether each reply has the arrays that its client sent
-        self.was_read = False
-        """Whether the strategy's step has read a value of a reply, and not only passed it on to Flower's average."""
+        self.messages: list[Message] = []
+        self._plain_means: Mapping[str, Any] = {}  # of the metrics that the step got as trimmed estimates
         for reply, protected in zip(replies, self._protected.values, strict=True):
-            if protection == "own":
-                content = RecordDict({**reply.message.content, reply.metrics_name: MetricRecord(dict(reply.metrics))})
-            else:
+            if is_protected:
                 content = self._build_content(protected)
+            else:
+                content = RecordDict({**reply.message.content, reply.metrics_name: MetricRecord(dict(reply.metrics))})
             self._clients.append(_Client(reply, content))
-            self._messages.append(_copy_message(reply.message, content))
-
-    def _protect_values(self, replies: Sequence[Reply], protection: Protection) -> ProtectedClaims:
-        """Return the values of each reply under this protection. "clipped" and "plausible" include its arrays."""
-        claims: list[Claims] = [_flatten_values(reply.message.content, reply.metrics_name) for reply in replies]
-        if protection == "agreed":
-            return protect_claims(claims, self._f)
-        if protection == "own":  # nothing is withheld, and only `pad_replies` uses the agreed values
-            return ProtectedClaims(protect_claims(claims, self._f).values, withheld=[], labels=[])
-        arrays = [_flatten_arrays(reply.message.content) for reply in replies]
-        claims = [{**values, **own_arrays} for values, own_arrays in zip(claims, arrays, strict=True)]
-        if protection == "clipped":
-            return protect_claims(claims, self._f, clip=True)
-        return self._keep_plausible_values(replies, claims)
-
-    def _keep_plausible_values(self, replies: Sequence[Reply], claims: Sequence[Claims]) -> ProtectedClaims:
-        """Cap the numbers of examples, clip only the numbers that are far too large, and note a warning for each."""
-        nodes = [reply.node_id for reply in replies]
-        claims = self._guard.cap_claims(nodes, claims, self._examples_key, self._warnings.__setitem__)
-        protected = protect_claims(claims, self._f, clip=True, keep_plausible=True)
-        self._restore_declared_claims(protected, nodes, claims)
-        for client, key in protected.replaced:
-            node = nodes[client]
-            self._warnings[node, key, "clipped"] = (
-                f"aggregate_evaluate gets {key[-1]!r:.40} of node {node} clipped, because it is not between 0 and "
-                f'{MAX_OWN_FACTOR} times the usual values. If you trust the clients, pass strategy_metrics="own"'
-            )
-        return protected
-
-    def _restore_declared_claims(self, protected: ProtectedClaims, nodes: list[int], claims: Sequence[Claims]) -> None:
-        """Undo the clipping for each node that claims no more examples than the server's owner has declared for it.
-
-        It gets that claim back, and each value that is plausible for so many examples. `protected` changes in place.
-        """
-        growths: dict[int, float] = {}  # by client: its claimed examples, divided by the clipped ones
-        for client, key in protected.replaced:
-            declared = self._guard.sizes.get(nodes[client], 0)
-            if key == self._examples_key and claims[client][key] <= declared:
-                growths[client] = claims[client][key] / protected.values[client][key]
-        for client, key in list(protected.replaced):
-            if client not in growths:
-                continue
-            own = np.array(claims[client][key], object)
-            clipped = np.array(protected.values[client][key], np.float64)
-            if np.all((own >= 0) & (own <= MAX_OWN_FACTOR * growths[client] * clipped)):
-                protected.values[client][key] = claims[client][key]
-                protected.replaced.remove((client, key))
+            self.messages.append(_copy_message(reply.message, content))
 
     def set_models(self, models: Iterable[ArrayRecord]) -> None:
         """Put one model into each reply that the strategy gets, in the order of the replies."""
@@ -138,8 +77,6 @@ class Handover:
             own_name = client.reply.arrays_name
             name = own_name if own_name in select_records(client.content, ArrayRecord) else None
             client.content[name or self._arrays_name] = model.copy()  # strategies empty the records that they get
-            sent = client.reply.message.content[own_name]
-            self._has_true_sizes &= sent.keys() == model.keys()
 
     def set_metric(self, name: str, values: Sequence[float]) -> None:
         """Overwrite one metric, such as the number of examples, in each reply that the strategy gets."""
@@ -152,86 +89,82 @@ class Handover:
 
         Each is a copy of `request`, with the first client's protected values. Metric functions do not get them.
         """
-        while len(self._messages) < count:
+        while len(self.messages) < count:
             content = self._build_content(self._protected.values[0] if self._clients else {})
             content[self._arrays_name] = model.copy()
-            self._messages.append(_copy_message(request, content))
+            self.messages.append(_copy_message(request, content))
 
-    def call_strategy(self, strategy: Any, step: Step, server_round: int, is_own_step: bool) -> Any:
-        """Return the result of the strategy's `aggregate_train` or `aggregate_evaluate`.
+    def call_strategy(self, strategy: Any, server_round: int, is_steering: bool) -> tuple[Any, MetricRecord]:
+        """Return the model from the strategy's `aggregate_train`, and its metrics with their twins.
+
+        With `is_steering`, the step may compute the model from the result of a metric function, so that is protected.
 
         Raises StepFailed for an error that a withheld value, a client's label or too few replies may have caused. Other
-        errors pass unchanged. Afterwards, the arrays of the clients' replies are released. Only the app's own step is
-        watched, to set `was_read`.
+        errors pass unchanged. Afterwards, the arrays of the clients' replies are released.
         """
         layers = list_nested_strategies(strategy)
-        name = f"{step}_metrics_aggr_fn"
+        name = "train_metrics_aggr_fn"
         functions = [vars(layer).get(name) for layer in layers]
-        if all(is_from_flower(function) for function in functions if callable(function)):
+        if is_steering or all(is_from_flower(function) for function in functions if callable(function)):
             for client in self._clients:  # Flower's loop holds them until the next round's replies are all there
                 client.reply.release_arrays()
-        watch = ReplyWatch(self._messages if is_own_step else (), self._has_true_sizes)
         try:
-            watch.start()
-            with patch_metric_functions(layers, name, lambda function: partial(self._aggregate_metrics, function)):
-                return getattr(strategy, f"aggregate_{step}")(server_round, list(self._messages))
+            with patch_metric_functions(layers, name, partial(self._aggregate_metrics, is_steering)):
+                arrays, metrics = strategy.aggregate_train(server_round, list(self.messages))
         except (LookupError, TypeError, AggregationError) as error:
             has_too_few_replies = self._f and len(self._clients) <= 2 * self._f
             may_lack_name = has_too_few_replies and not isinstance(error, TypeError)  # of a record or a metric
-            if not (self._protected.withheld or self._protected.labels or may_lack_name):
+            may_lack_value = self._is_protected and (self._protected.withheld or self._protected.labels)
+            if not (may_lack_value or may_lack_name):
                 raise
             raise StepFailed(f"the strategy raised {format_error(error):.200}; {self._explain_failure()}") from error
         finally:
-            watch.stop()
-            self.was_read = watch.was_read
             for client in self._clients:
                 client.reply.release_arrays()
-            if self.was_read:
-                for condition, warning in self._warnings.items():
-                    self._guard.warn_once(condition, warning)
+        reported = MetricRecord(dict(metrics or {}))
+        for key, mean in self._plain_means.items():
+            if key in reported and reported[key] == self._scores.trimmed.get(key):  # the step has passed it on
+                reported[key] = mean
+        return arrays, self._scores.add_twins(reported)
 
     @property
     def has_honest_disagreement(self) -> bool:
         """Whether a value is withheld although there are so many replies that malicious clients are not the cause."""
-        return bool(self._protected.withheld) and len(self._clients) > 3 * self._f
+        return self._is_protected and bool(self._protected.withheld) and len(self._clients) > 3 * self._f
 
     def _explain_failure(self) -> str:
         if self._protected.withheld:
             withheld = _format_names(self._protected.withheld)
             return (
                 f"it does not get {withheld}, because no value of the {len(self._clients)} replies is safe with "
-                f"f={self._f}: report numbers, which need {2 * self._f + 1} replies, or read it in a metric function"
+                f'f={self._f}: report numbers, which need {2 * self._f + 1} replies, or pass strategy_metrics="own"'
             )
         if self._protected.labels:
             return f"a client may have sent an unknown {_format_names(self._protected.labels)}"
         return f"{len(self._clients)} replies are too few to agree on names of records and metrics with f={self._f}"
 
     def _aggregate_metrics(
-        self, function: MetricFunction, contents: Iterable[RecordDict], weighted_by: str
-    ) -> MetricRecord:
-        """Stand in for the strategy's metric function `function`, and return the metrics of these contents.
-
-        Flower's own function is not called: `scores` replace it. An app's function gets the clients'
-        values as the guard chooses them. If it fails on all fallbacks, the result is empty.
-        """
-        by_content = {id(client.content): client for client in self._clients}
-        padding = {id(message.content) for message in self._messages[len(self._clients) :]}
+        self, is_steering: bool, function: MetricFunction, contents: Iterable[RecordDict], weighted_by: str
+    ) -> Any:
+        """Stand in for the strategy's metric function `function`, and return the metrics of these contents."""
+        sent_by_id = {id(client.content): client.reply.message.content for client in self._clients}
+        padding = {id(message.content) for message in self.messages[len(self._clients) :]}
         contents = [content for content in contents if id(content) not in padding]
-        if not all(id(content) in by_content for content in contents):  # the strategy has made records of its own
-            return MetricRecord(function(contents, weighted_by))
-        replies = [by_content[id(content)].reply for content in contents]
-        if is_from_flower(function) or not replies:
-            return MetricRecord(self._scores.summarize(replies))
-        sent = [_flatten_values(reply.message.content, reply.metrics_name) for reply in replies]
-        chosen = self._guard.select_for_function([reply.node_id for reply in replies], sent, self._examples_key)
-        claimed = []
-        for reply, own, values in zip(replies, sent, chosen, strict=True):
-            if values is own:  # the guard has changed nothing
-                claimed.append(reply.message.content)
-            else:
-                claimed.append(_replace_values(reply, values))
-        result = call_with_fallbacks(lambda items: function(items, weighted_by), claimed, contents, _get_layout)
-        return MetricRecord() if result is None else result
+        sent = [sent_by_id[id(content)] for content in contents if id(content) in sent_by_id]
+        if len(sent) < len(contents):  # the strategy has made records of its own
+            metrics = function(contents, weighted_by)
+        elif is_from_flower(function) or not sent:
+            metrics = self._scores.compute_means(sent, self._weighted_by)
+            if is_steering:
+                self._plain_means = metrics
+                metrics = MetricRecord(copy.deepcopy(self._scores.trimmed))
+        elif is_steering:
+            metrics = function(contents, weighted_by)
+        else:
+            metrics = call_with_fallbacks(
+                lambda items: function(items, weighted_by), sent, lambda: contents, _get_layout
+            )
+        return self._scores.add_twins(metrics)
 
     def _build_content(self, values: Mapping[Any, Any]) -> RecordDict:
         """Return records with these flat values, and without a model. A missing number of examples becomes 1."""
@@ -239,16 +172,27 @@ class Handover:
         for (record_name, kind, name), value in values.items():
             if record_name is MAIN_RECORD:
                 records[self._metrics_name][name] = copy.copy(value)
-            elif record_name in (self._arrays_name, self._metrics_name):
-                continue  # these names are reserved for the model and the main record
-            elif isinstance(kind, tuple):  # an array from `_flatten_arrays`
-                dtype, shape = kind
-                array = np.array(value, dtype).reshape(shape)
-                records.setdefault(record_name, ArrayRecord())[name] = encode_array(array)
-            else:
+            elif record_name not in (self._arrays_name, self._metrics_name):  # these two names are reserved
                 records.setdefault(record_name, kind())[name] = copy.copy(value)
         records[self._metrics_name].setdefault(self._weighted_by, 1)
         return RecordDict(records)
+
+
+def call_evaluation(strategy: Any, server_round: int, replies: Sequence[Reply], scores: Scores) -> Any:
+    """Return the result of the strategy's `aggregate_evaluate` for the replies as they came, with the twins."""
+
+    def aggregate_metrics(function: MetricFunction, contents: Iterable[RecordDict], weighted_by: str) -> Any:
+        compute = scores.compute_means if is_from_flower(function) else function
+        return scores.add_twins(compute(contents, weighted_by))
+
+    with patch_metric_functions(list_nested_strategies(strategy), "evaluate_metrics_aggr_fn", aggregate_metrics):
+        metrics = call_with_fallbacks(
+            partial(strategy.aggregate_evaluate, server_round),
+            [reply.message for reply in replies],
+            lambda: Handover(replies, scores, scores.f, is_protected=True).messages,
+            _get_evaluation_layout,
+        )
+    return scores.add_twins(MetricRecord() if metrics == {} else metrics)
 
 
 def _copy_message(message: Message, content: RecordDict) -> Message:
@@ -273,6 +217,13 @@ def _get_layout(content: RecordDict) -> frozenset[tuple[Any, Hashable]]:
     return get_value_layout(_flatten_values(content))
 
 
+def _get_evaluation_layout(reply: Message) -> Hashable:
+    """Return the layout of a reply's values, and of arrays such as a confusion matrix."""
+    records = select_records(reply.content, ArrayRecord).items()
+    arrays = frozenset((name, key, tuple(array.shape)) for name, record in records for key, array in record.items())
+    return _get_layout(reply.content), arrays
+
+
 def _flatten_values(content: RecordDict, metrics_name: str | None = None) -> dict[Any, Any]:
     """Return all values besides arrays, each under the key (name of its record, class of its record, its name).
 
@@ -285,37 +236,4 @@ def _flatten_values(content: RecordDict, metrics_name: str | None = None) -> dic
             if isinstance(record, kind):
                 for name, value in record.items():
                     values[place, kind, name] = value
-    return values
-
-
-def _replace_values(reply: Reply, values: Claims) -> RecordDict:
-    """Return the reply's records with its arrays, and with these values in the form of `_flatten_values`."""
-    records: dict[str, Any] = {}
-    for record_name, sent in reply.message.content.items():
-        if isinstance(sent, ArrayRecord):
-            records[record_name] = sent
-        else:
-            records[record_name] = type(sent)()
-    for (record_name, kind, name), value in values.items():
-        if record_name is MAIN_RECORD:
-            record_name = reply.metrics_name
-        record = records.setdefault(record_name, kind())
-        if isinstance(record, kind):
-            record[name] = value
-    return RecordDict(records)
-
-
-def _flatten_arrays(content: RecordDict) -> dict[Any, Any]:
-    """Return the arrays of an evaluation, such as a confusion matrix, as flat lists.
-
-    The keys are (name of the record, (dtype, shape), name of the array). An array that is too large has the value None,
-    and an unreadable one is omitted.
-    """
-    values = {}
-    for record_name, record in select_records(content, ArrayRecord).items():
-        for name, array in record.items():
-            with suppress(BadArray):
-                numbers = read_numeric(array)
-                flat = numbers.ravel().tolist() if numbers.size <= MAX_CLAIMED_ARRAY_SIZE else None
-                values[record_name, (numbers.dtype, numbers.shape), name] = flat
     return values

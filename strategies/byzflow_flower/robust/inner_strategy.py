@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
-from logging import INFO, WARNING, getLogger
+from logging import getLogger
 from statistics import median_low
 from typing import TYPE_CHECKING, Any, cast
 
@@ -15,15 +15,14 @@ from flwr.app import ArrayRecord, MetricRecord
 from flwr.serverapp.strategy import FedXgbBagging, FedXgbCyclic, Strategy
 
 from byzflow.aggregation.participation import LogBackoff
+from byzflow.common.name_lists import insert_names, join_names
 from byzflow.errors import ArgumentError, FederationError, RowsError
+from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_flower.arrays.arithmetic import compute_norm
 from byzflow_flower.arrays.buffers import compute_mean_buffers, compute_median_buffers
 from byzflow_flower.arrays.sent_model import Arrays
 from byzflow_flower.robust import wrapping
-from byzflow_flower.robust.claim_guard import ClaimGuard
-from byzflow_flower.robust.claims import MAX_OWN_FACTOR
-from byzflow_flower.robust.handover import Handover, Protection, Step, StepFailed
-from byzflow_flower.robust.metric_functions import is_from_flower
+from byzflow_flower.robust.handover import Handover, StepFailed, call_evaluation
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.privacy import ServerNoise, allow_zero_step, find_privacy_wrappers
 from byzflow_flower.robust.replies import Reply
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
 
 logger = getLogger("flwr")  # Flower's own
 FIXED_CLIPPING = "DifferentialPrivacyServerSideFixedClipping"
-OLDER_LOSS = "loss"  # the metric under which the older API's loss of an evaluation arrives
 PLAIN_CLASSES = ("FedAvg", "FaultTolerantFedAvg")  # their steps return the mean as it is
 
 
@@ -63,7 +61,7 @@ def _describe_unknown_step(method: str) -> str:
 
 
 class InnerStrategy:
-    """A strategy that gets the robust model and protected values in each reply.
+    """A strategy that gets the robust model and protected values in each reply of training.
 
     The plain mean withstands no malicious client. With it, nothing needs protection, and a strategy with a step of its
     own gets each client's own model and values, as without `Robust`. With `noise`, the aggregator clips each update, as
@@ -78,11 +76,10 @@ class InnerStrategy:
         noise: ServerNoise | None,
         is_plain: bool,
         metrics: str | None,
-        guard: ClaimGuard,
     ) -> None:
         is_plain = is_plain and metrics != "median"
         self.metrics = metrics
-        self.guard = guard
+        self._warned: set[Hashable] = set()
         self._model = model
         self._participants = nodes
         self._noise = noise
@@ -90,9 +87,9 @@ class InnerStrategy:
         self.strategy = strategy
         self._privacy_wrappers = find_privacy_wrappers(strategy)
         averages = (wrapping.AVERAGING_CLASSES | {FIXED_CLIPPING}) if noise else wrapping.AVERAGING_CLASSES
-        # "Own" steps are those that may do more than average. These two hold the name of such a method, or "".
+        # The name of a step that may do more than average, or "".
         self._own_train = wrapping.find_custom_step(strategy, wrapping.TRAIN_STEPS, averages)
-        self._own_evaluate = wrapping.find_custom_step(strategy, wrapping.EVALUATE_STEPS)
+        self._is_train_overridden = bool(wrapping.find_custom_step(strategy, wrapping.TRAIN_STEPS, averages=None))
         self._own_loop = getattr(type(strategy), "start", Strategy.start) is not Strategy.start
         self.repeats = LogBackoff()
         # Whether `aggregate_train` gets each client's model, and not the robust one in all replies.
@@ -108,24 +105,12 @@ class InnerStrategy:
         """Whether the next model may differ from the one that was validated, as with FedAdam."""
         return bool(wrapping.find_custom_step(self.strategy, wrapping.TRAIN_STEPS, PLAIN_CLASSES))
 
-    @property
-    def score_rule(self) -> str:
-        """The name of the rule for the reported metrics."""
-        if "median" in (self.guard.mode, self.metrics):
-            return "median"
-        return "mean" if self.is_plain_mean or self.guard.mode == "mean" else "clipped mean"
-
     def log_own_steps(self) -> None:
-        """Log each part of the strategy that may not work as it does alone.
-
-        A step that only passes its replies on works as before. So where that is possible, the line is a note, and it
-        becomes a warning when the step reads a value of a reply.
-        """
+        """Log each part of the strategy that may not work as it does alone."""
         if text := self._describe_own_train():
-            logger.log(INFO if wrapping.can_pass_on(self.strategy) else WARNING, "%s", text)
-        for text in (self._describe_own_evaluate(), self._describe_own_loop()):
-            if text:
-                logger.info("%s", text)
+            logger.warning("%s", text)
+        if text := self._describe_own_loop():
+            logger.info("%s", text)
         if not self._own_train:
             other = wrapping.find_unknown_aggregate_method(self.strategy)
             if other:
@@ -134,12 +119,17 @@ class InnerStrategy:
     def warn_of_own_loop(self) -> None:
         """Warn once that the strategy's `start` does not leave the rounds to Flower's loop."""
         if text := self._describe_own_loop():
-            self.guard.warn_once("own loop", text)
+            self._warn_once("own loop", text)
 
     def warn_of_outer_call(self, strategy: Any, name: str) -> None:
         """Warn once if an app gets a method such as `aggregate_fit_custom` from `Robust`, as if it were protected."""
         if name.startswith("aggregate") and callable(getattr(strategy, name, None)) and not self.is_plain_mean:
-            self.guard.warn_once(name, _describe_unknown_step(f"{type(strategy).__name__}.{name}"))
+            self._warn_once(name, _describe_unknown_step(f"{type(strategy).__name__}.{name}"))
+
+    def _warn_once(self, condition: Hashable, warning: str) -> None:
+        if condition not in self._warned:
+            self._warned.add(condition)
+            logger.warning("%s", insert_names(warning, self._participants.names))
 
     def _describe_own_train(self) -> str:
         """Return the notice that a custom step of training gets equal replies, or "" if none is due."""
@@ -147,32 +137,15 @@ class InnerStrategy:
             return ""
         text = (
             f"{self._own_train} gets the same robust model and the median of each metric in all replies. That matters "
-            "only if it treats clients differently, as by weighing or choosing them."
+            "if it treats clients differently, as by weighing or choosing them"
         )
+        if self._is_train_overridden:
+            text += ", or if it or your metric function of training computes a metric from the replies"
         if self.is_plain_mean:
-            return f'{text} Pass strategy_metrics="own" to accept that'
-        protection = self._choose_evaluation_protection(f=1)  # the option sets it too, and must not change it
-        choice = "median" if protection == "agreed" else protection
+            return f'{text}. Pass strategy_metrics="own" to accept that'
         return (
-            f'{text} Pass strategy_metrics="{choice}" to accept that, or "own" for the metrics of each client, without '
+            f'{text}. Pass strategy_metrics="median" to accept that, or "own" for the metrics of each client, without '
             "protection"
-        )
-
-    def _describe_own_evaluate(self, has_one_value: bool = False) -> str:
-        """Return the notice that a custom step of evaluation gets protected metrics, or "" if none is due."""
-        if not self._own_evaluate or self.is_plain_mean or self.metrics is not None:
-            return ""
-        if wrapping.extends_fedavg_evaluation(self.strategy):
-            return (
-                f"{self._own_evaluate} gets each client's own numbers, up to {MAX_OWN_FACTOR} times the usual ones. "
-                'strategy_metrics="clipped" protects it better, "plausible" accepts that, and "own" changes no value'
-            )
-        effect = "metrics that are clipped to the range of honest ones"
-        if has_one_value:
-            effect = "the same value of each metric for all clients, their median"
-        return (
-            f'{self._own_evaluate} gets {effect}. Pass strategy_metrics="plausible" for the numbers of each client, '
-            'or "clipped" to accept that. "own" changes no value'
         )
 
     def _describe_own_loop(self) -> str:
@@ -223,8 +196,9 @@ class InnerStrategy:
         self._model.buffers = self._compute_buffers(buffer_rule, result, array_f, examples)
         all_floats = bool(self._privacy_wrappers)
         model = self._model.apply_update(result.update, result.restore_common, all_floats)
-        scores = self._prepare_scores("train", settings)
-        handover = Handover(replies, scores, f, self._choose_training_protection(), self.guard)
+        is_protected = not self._gets_own_replies and (self.metrics != "own" or self.is_plain_mean)
+        is_steering = is_protected and self._is_train_overridden
+        handover = Handover(replies, self._collect_scores("train", replies, settings, is_steering), f, is_protected)
         if self._gets_own_replies:
             handover.set_models(self._model.with_client_arrays(reply, model) for reply in replies)
             handover.set_metric(self.weighted_by_key, examples)
@@ -237,109 +211,44 @@ class InnerStrategy:
         noise_source = nullcontext() if self._noise is None else self._noise.replace_generator()
         try:
             with invalid_numbers, allow_zero_step(self._privacy_wrappers), noise_source:
-                number = result.audit.server_round
-                arrays, metrics = handover.call_strategy(self._make_view(), "train", number, bool(self._own_train))
+                arrays, metrics = handover.call_strategy(self._make_view(), result.audit.server_round, is_steering)
         except StepFailed as error:
             if is_first and handover.has_honest_disagreement:
                 raise FederationError(str(error)) from error.__cause__
             if self.repeats.should_log("train"):
                 logger.warning("aggregate_train: round %d changes nothing: %s", result.audit.server_round, error)
             return self._get_unchanged_model(), None
-        can_pass_on = bool(self._own_train) and wrapping.can_pass_on(self.strategy)
-        watcher: Any = self.strategy if wrapping.is_older_api(self.strategy) else handover
-        if can_pass_on and watcher.was_read:
-            text = self._describe_own_train()
-            if text:
-                self.guard.warn_once("own train", text)
         if arrays is None:
             return None, metrics
         return self._model.finalize_model(arrays), metrics
 
     def finish_evaluation(self, server_round: int, replies: Sequence[Reply], settings: Robust) -> MetricRecord | None:
-        """Return the result of the strategy's `aggregate_evaluate` for protected replies; None after StepFailed.
+        """Return the result of the strategy's `aggregate_evaluate`, with the trimmed estimates."""
+        scores = self._collect_scores("evaluate", replies, settings)
+        return cast(MetricRecord | None, call_evaluation(self._make_view(), server_round, replies, scores))
 
-        If the step raises another error with "plausible" values, it is called once more, with stricter protection.
-        """
-        scores = self._prepare_scores("evaluate", settings)
-        f = min(self.guard.f, self._count_minority("evaluate"))
-        self._log_score_gap(scores, replies)
-
-        def call_strategy(protection: Protection) -> MetricRecord | None:
-            handover = Handover(replies, scores, f, protection, self.guard)
-            if protection == "agreed" and not self._own_evaluate and wrapping.is_older_api(self.strategy):
-                loss = scores.summarize(replies)[OLDER_LOSS]  # there, the step itself averages the losses
-                handover.set_metric(OLDER_LOSS, [loss] * len(replies))
-            metrics = handover.call_strategy(self._make_view(), "evaluate", server_round, bool(self._own_evaluate))
-            is_affected = handover.was_read or not wrapping.can_pass_on(self.strategy)
-            if is_affected:
-                text = self._describe_own_evaluate(has_one_value=not f or len(replies) <= 2 * f + 1)
-                if text:
-                    self.guard.warn_once("own evaluate", text)
-            return cast(MetricRecord | None, metrics)
-
-        try:
-            protection = self._choose_evaluation_protection(f)
-            if protection != "plausible":
-                return call_strategy(protection)
-            try:
-                return call_strategy("plausible")
-            except StepFailed:
-                raise
-            except Exception as error:  # a client's value, such as 0, must not end the run
-                if self.repeats.should_log("plausible"):
-                    logger.warning("%s raised %.200r, and gets clipped metrics", self._own_evaluate, error)
-            return call_strategy("clipped" if f else "agreed")
-        except StepFailed as error:
-            if self.repeats.should_log("evaluate"):
-                logger.warning("aggregate_evaluate: round %d has no result: %s", server_round, error)
-            return None
-
-    def _prepare_scores(self, step: Step, settings: Robust) -> Scores:
-        """Return the rule for the metrics of a step, and give the guard its f."""
+    def _collect_scores(
+        self, step: str, replies: Sequence[Reply], settings: Robust, is_steering: bool = False
+    ) -> Scores:
+        """Return the scores of a step, also to the older API's adapter, and warn of values that are not finite."""
         asked = max(len(self._participants.asked[step]), 1)
-        self.guard.f = 0 if self.is_plain_mean else choose_score_f(settings, self._participants, asked)
-        by_rule = {"median": None, "mean": 0, "clipped mean": min(self.guard.f, self._count_minority(step))}
-        max_examples = None if self.guard.mode == "mean" else settings.examples_cap
-        return Scores(self.weighted_by_key, by_rule[self.score_rule], max_examples, self.guard.sizes)
-
-    def _count_minority(self, step: Step) -> int:
-        """Return the most malicious clients that a step can withstand."""
-        return max(len(self._participants.asked[step]) - 1, 0) // 2
-
-    def _log_score_gap(self, scores: Scores, replies: Sequence[Reply]) -> None:
-        """Log once that a reported score of an evaluation is far from Flower's mean."""
-        function = getattr(self.innermost, "evaluate_metrics_aggr_fn", None)
-        reports_scores = is_from_flower(function) or (function is None and self.metrics != "own")
-        if self._own_evaluate:
-            reports_scores &= wrapping.extends_fedavg_evaluation(self.strategy)
-        if reports_scores and (text := scores.describe_gap(replies)):
-            self.guard.warn_once("score gap", text, INFO)
+        f = 0 if self.is_plain_mean else choose_score_f(settings, self._participants, asked)
+        sizes = {} if self._participants.sizes is None else self._participants.sizes.get_declared()
+        scores = Scores(replies, self.weighted_by_key, min(f, (asked - 1) // 2), settings.examples_cap, sizes)
+        for name, nodes in scores.non_finite.items():
+            names = join_names([f"node {node}" for node in nodes], MAX_NAMES)
+            self._warn_once(
+                (step, name),
+                f"aggregate_{step}: {name!r:.40} is not finite at {names}. Flower's means leave out such values, but "
+                "a metric function of your app gets them",
+            )
+        if wrapping.is_older_api(self.strategy):
+            cast(Any, self.strategy).begin_step(scores, is_steering)
+        return scores
 
     def _make_view(self) -> Strategy:
         """Return the strategy for one call. Its class is made at run time, so it could not be copied or pickled."""
         return wrapping.wrap_with_robust_average(self.strategy, self._model.finalize_model)
-
-    def _choose_training_protection(self) -> Protection:
-        """Return "own" if the strategy gets each client's values in training, or "agreed" if all get the same."""
-        if self._gets_own_replies:
-            return "own"
-        if self.metrics == "own" and not self.is_plain_mean:
-            return "own"
-        return "agreed"
-
-    def _choose_evaluation_protection(self, f: int) -> Protection:
-        """Return the `protection` of the `Handover` for an evaluation. An "own" result means no protection at all."""
-        if self.is_plain_mean:
-            return "own" if self._own_evaluate else "agreed"
-        if self.metrics == "own":
-            return "own"
-        if not self._own_evaluate or self.metrics == "median":
-            return "agreed"
-        if self.metrics == "plausible":
-            return "plausible"
-        if self.metrics is None and wrapping.extends_fedavg_evaluation(self.strategy):  # FedAvg's result is clipped
-            return "plausible"
-        return "clipped" if f else "agreed"  # with f = 0, clipping would change no finite value
 
     def _get_unchanged_model(self) -> ArrayRecord | None:
         """Return the result of a round without a step: the model that was sent, or None.

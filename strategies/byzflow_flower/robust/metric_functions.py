@@ -1,16 +1,24 @@
-"""The app's own metric functions get each client's own values, although the strategy that calls them does not."""
+"""The calls of the app's code that reports metrics. It gets the clients' values as they came."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from logging import getLogger
 from statistics import mode
 from typing import Any, TypeVar
 
+from flwr.serverapp.exception import AggregationError
+
 logger = getLogger("flwr")  # Flower's own
 Item = TypeVar("Item")
 MetricFunction = Callable[..., Any]
+DATA_ERRORS = (
+    *(AggregationError, ArithmeticError, AssertionError, AttributeError),
+    *(EOFError, LookupError, TypeError, ValueError),
+)
+"""The errors that a client's value can cause. An app may raise any other to stop its run."""
 
 
 def is_from_flower(function: object) -> bool:
@@ -18,12 +26,10 @@ def is_from_flower(function: object) -> bool:
 
 
 @contextmanager
-def patch_metric_functions(
-    strategies: Iterable[Any], name: str, replace: Callable[[MetricFunction], MetricFunction]
-) -> Iterator[None]:
-    """Set the attribute `name` of each strategy that has such a function to `replace(function)`, for one step."""
+def patch_metric_functions(strategies: Iterable[Any], name: str, stand_in: MetricFunction) -> Iterator[None]:
+    """For one step, let each strategy call `stand_in(function, ...)` in place of its function `name`, if it has one."""
     replaced = [
-        (vars(strategy), function, replace(function))
+        (vars(strategy), function, partial(stand_in, function))
         for strategy in strategies
         if callable(function := vars(strategy).get(name))
     ]
@@ -38,29 +44,30 @@ def patch_metric_functions(
 
 
 def call_with_fallbacks(
-    function: MetricFunction, claimed: Sequence[Item], protected: Sequence[Item], layout: Callable[[Item], Hashable]
+    function: MetricFunction,
+    sent: Sequence[Item],
+    list_medians: Callable[[], Sequence[Item]],
+    layout: Callable[[Item], Hashable],
 ) -> Any:
-    """Return the function's result for the clients' own values, so that no client can end the run.
+    """Return the function's result for what the clients have sent, so that no client can end the run.
 
-    If it raises, it gets the clients with the most common `layout` of names and types, and then the protected values.
-    If these lack a value and it raises again, the result is None. Otherwise the error is the function's own.
+    After one of DATA_ERRORS, it gets the clients with the most common `layout` of names and types. If that fails too,
+    the result is {}. An error that the medians cause as well is the function's own, and is raised.
     """
     try:
-        return function(list(claimed))
-    except Exception as error:
-        problem = f"a metric function of the app raised {error!r:.200} on the clients' metrics"
-    layouts = [layout(item) for item in claimed]
+        return function(list(sent))
+    except DATA_ERRORS as error:
+        problem = f"the app's code raised {error!r:.200} on the clients' metrics"
+    layouts = [layout(item) for item in sent]
     usual_layout = mode(layouts) if layouts else None
-    usual = [item for item, item_layout in zip(claimed, layouts, strict=True) if item_layout == usual_layout]
-    if len(usual) < len(claimed):
-        with suppress(Exception):
+    usual = [item for item, item_layout in zip(sent, layouts, strict=True) if item_layout == usual_layout]
+    if len(usual) < len(sent):
+        with suppress(*DATA_ERRORS):
             result = function(usual)
             logger.warning("%s, and gets those of the %d clients with the usual names and types", problem, len(usual))
             return result
-    logger.warning("%s, and gets their medians", problem)
-    try:
-        return function(list(protected))
-    except Exception:
-        if protected and layout(protected[0]) == usual_layout:
-            raise
-    return None
+    medians = list(list_medians())
+    if medians and layout(medians[0]) == usual_layout:  # else they lack a value
+        function(medians)
+    logger.warning('%s, so this round has only the metrics "robust-NAME"', problem)
+    return {}

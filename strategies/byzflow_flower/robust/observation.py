@@ -51,8 +51,13 @@ def read_loss(reply: Reply) -> float:
     return math.nan
 
 
+def read_scores(reply: Reply, weighted_by: str) -> dict[str, Any]:
+    """Return a client's metrics without its number of examples, in either of Flower's APIs."""
+    metrics = {**select_records(reply.message.content, ConfigRecord).get(REPORTED, {}), **reply.metrics}
+    del metrics[weighted_by]
+    return metrics
+
+
 def read_evaluation(reply: Reply, weighted_by: str) -> dict[str, Any]:
-    """Return a client's number of examples and its scores, in either of Flower's APIs."""
-    metrics = {**reply.metrics, **select_records(reply.message.content, ConfigRecord).get(REPORTED, {})}
-    others = {name: value for name, value in metrics.items() if name not in (weighted_by, EXAMPLES)}
-    return {EXAMPLES: reply.examples, **omit_identities(others)}
+    """Return a client's number of examples and its scores, for the audit."""
+    return omit_identities(read_scores(reply, weighted_by)) | {EXAMPLES: reply.examples}

@@ -73,18 +73,12 @@ def check_options(
         raise ArgumentError(f"server_update must be a function that trains a model, got {type(server_update).__name__}")
 
 
-def check_metric_options(function_metrics: Any, strategy_metrics: Any, is_plain_mean: bool) -> None:
-    """Raise SpecError for an unknown choice, or one that would be ignored."""
-    if function_metrics not in ("capped", "raw", "median", "mean"):
-        raise SpecError(f"function_metrics must be 'capped', 'raw', 'median' or 'mean', got {function_metrics!r}")
-    if strategy_metrics not in (None, "own", "plausible", "clipped", "median"):
-        choices = "'own', 'plausible', 'clipped', 'median' or None"
-        raise SpecError(f"strategy_metrics must be {choices}, got {strategy_metrics!r}")
-    if function_metrics == "mean" and strategy_metrics == "median":
-        raise SpecError("function_metrics='mean' contradicts strategy_metrics='median': remove one of them")
-    if strategy_metrics in ("plausible", "clipped") and is_plain_mean:
-        problem = f"strategy_metrics={strategy_metrics!r} needs f > 0, and the plain mean has f=0"
-        raise SpecError(f"{problem}: use 'own' or 'median'")
+def check_strategy_metrics(strategy_metrics: Any) -> None:
+    if strategy_metrics not in (None, "own", "median"):
+        raise SpecError(
+            f'strategy_metrics must be "median", "own" or None, got {strategy_metrics!r}: it sets only what '
+            'aggregate_train reads, so pass "median" or remove it'
+        )
 
 
 def parse_node_ids(name: str, nodes: object) -> tuple[int, ...]:

@@ -14,7 +14,6 @@ from byzflow.aggregation.receiver import Receiver
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.internals import drop_array_caches
-from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.client_loss import Validators
 from byzflow_flower.robust.differences import ReplyReader
 from byzflow_flower.robust.grace import Grace
@@ -28,7 +27,6 @@ from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.sizes import SIZES_BY_NAME, NodeSizes
 from byzflow_flower.robust.step import RoundAggregator, choose_host
 from byzflow_flower.robust.stragglers import Stragglers
-from byzflow_flower.robust.wrapping import is_older_api
 
 Plain = dict[str, Any]
 SIZES = {"declared": NodeSizes, **SIZES_BY_NAME}
@@ -67,7 +65,6 @@ def pack_run(run: RobustRun) -> Plain:
         "rule": {field.name: getattr(run.rule, field.name) for field in dataclasses.fields(run.rule) if field.init},
         "is_plain_mean": run.wrapped.is_plain_mean,
         "strategy_metrics": run.wrapped.metrics,
-        "function_metrics": run.wrapped.guard.mode,
         "sizes": next((name for name, kind in SIZES.items() if type(run.nodes.sizes) is kind), None),
         "noise": host.noise and host.noise.wrapper,
         "differences": host.reader.patterns,
@@ -114,7 +111,6 @@ def _get_parts(run: RobustRun) -> dict[str, Any]:
         "nodes": run.nodes,
         "members": run.nodes.members,
         "sizes": run.nodes.sizes,
-        "guard": run.wrapped.guard,
         "wrapped repeats": run.wrapped.repeats,
         "trail": run.trail,
         "validators": host.validators,
@@ -128,11 +124,8 @@ def _build_run(arguments: Plain) -> RobustRun:
     nodes = Participants(None if arguments["sizes"] is None else object.__new__(SIZES[arguments["sizes"]]))
     model = ServerModel(None)
     noise = None if arguments["noise"] is None else ServerNoise(arguments["noise"])
-    guard = ClaimGuard(arguments["function_metrics"])
-    if is_older_api(strategy):
-        strategy.guard = guard
     is_plain = arguments["is_plain_mean"]
-    wrapped = InnerStrategy(strategy, model, nodes, noise, is_plain, arguments["strategy_metrics"], guard)
+    wrapped = InnerStrategy(strategy, model, nodes, noise, is_plain, arguments["strategy_metrics"])
     loss = arguments["server_loss"] if arguments["client_loss"] is None else Validators(arguments["client_loss"])
     rule = RoundSettings(**arguments["rule"])
     receiver = Receiver.from_rule(

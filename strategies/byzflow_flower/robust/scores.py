@@ -1,24 +1,29 @@
-"""The metrics that `Robust` reports in place of Flower's weighted means."""
+"""The metrics that `Robust` reports: each name has Flower's weighted mean, and "robust-NAME" the trimmed estimate."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from flwr.app import MetricRecord, RecordDict
+from numpy.typing import NDArray
 
 from byzflow.aggregation.choice import DEFAULT_NUM_ROUNDS
 from byzflow.aggregation.participation import compute_sample_f
-from byzflow.aggregation.reported_scores import cap_counts
-from byzflow_flower.robust.claims import Claims, compute_mean_metrics, compute_median_metrics, omit_metric
-from byzflow_flower.robust.identities import IDENTITY_KEY
+from byzflow.aggregation.reported_scores import cap_counts, compute_clipped_mean
+from byzflow_flower.arrays.records import select_records
+from byzflow_flower.robust.claims import Claims, as_float, list_numeric_claims
+from byzflow_flower.robust.identities import omit_identities
+from byzflow_flower.robust.observation import read_scores
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.replies import Reply
 
 if TYPE_CHECKING:
     from byzflow_flower.robust.strategy import Robust
 
-MIN_METRIC_GAP = 0.05  # relative; a smaller one hardly changes how a score reads
+ROBUST_PREFIX = "robust-"
 
 
 def choose_score_f(settings: Robust, nodes: Participants, asked: int) -> int:
@@ -40,45 +45,80 @@ def choose_score_f(settings: Robust, nodes: Participants, asked: int) -> int:
     return max(f, len(excluded))
 
 
-@dataclass(frozen=True)
 class Scores:
-    """Turns the metrics of one step's replies into those of the round.
+    """The metrics in the replies of one step.
 
     Parameters
     ----------
     weighted_by : name of the metric with a client's number of examples.
-    f : clients whose scores and numbers of examples may be false; None for medians.
-    max_examples : the cap on each number of examples, if there is one.
+    f : clients whose scores and numbers of examples may be false.
+    max_examples : the cap on each number of examples in the trimmed estimates, if there is one.
     sizes : declared numbers of examples by node, up to which f cuts no claim.
+
+    Attributes
+    ----------
+    trimmed : the clipped mean of each metric, by its plain name.
+    non_finite : for each metric, the nodes with a value that is not finite, which no mean includes.
     """
 
-    weighted_by: str
-    f: int | None
-    max_examples: float | None
-    sizes: Mapping[int, float]
+    def __init__(
+        self, replies: Sequence[Reply], weighted_by: str, f: int, max_examples: float | None, sizes: Mapping[int, float]
+    ) -> None:
+        self.weighted_by = weighted_by
+        self.f = f
+        self.trimmed: dict[str, Any] = {}
+        self.non_finite: dict[str, list[int]] = {}
+        if not replies:
+            return
+        claims = [read_scores(reply, weighted_by) for reply in replies]
+        examples = [min(reply.examples, max_examples or math.inf) for reply in replies]
+        weights = cap_counts(examples, f, [sizes.get(reply.node_id, 0.0) for reply in replies])
+        for name, clients, numbers in self._list_common_metrics(claims):
+            self.trimmed[name] = _match_form(
+                compute_clipped_mean(numbers, weights[clients], f), claims[clients[0]][name]
+            )
+            if rows := np.flatnonzero(np.isnan(numbers).any(1)).tolist():
+                self.non_finite[name] = [replies[clients[row]].node_id for row in rows]
 
-    def summarize(self, replies: Sequence[Reply]) -> dict[Any, Any]:
-        claims = self._read_claims(replies)
-        if self.f is None or not replies:
-            return compute_median_metrics(claims)
-        examples = [min(reply.examples, self.max_examples or math.inf) for reply in replies]
-        declared = [self.sizes.get(reply.node_id, 0.0) for reply in replies]
-        return compute_mean_metrics(claims, cap_counts(examples, self.f, declared).tolist(), self.f)
+    @property
+    def twins(self) -> dict[str, Any]:
+        """The trimmed estimates under their own names."""
+        return {ROBUST_PREFIX + name: mean for name, mean in omit_identities(self.trimmed).items()}
 
-    def describe_gap(self, replies: Sequence[Reply]) -> str:
-        """Return a line for the log if clipping has moved a score far from Flower's mean, or else ""."""
-        if not self.f:
-            return ""
-        plain = compute_mean_metrics(self._read_claims(replies), [reply.examples for reply in replies], f=0)
-        for name, value in self.summarize(replies).items():
-            is_score = isinstance(value, float) and not IDENTITY_KEY.fullmatch(name)
-            if is_score and abs(value - plain[name]) > MIN_METRIC_GAP * abs(plain[name]):
-                return (
-                    f"the reported metrics are clipped, so that f={self.f} clients cannot falsify them: {name!r:.40} "
-                    f"is now {value:.3g}, and its plain weighted mean {plain[name]:.3g}. If you trust all clients' "
-                    'metrics, pass function_metrics="mean"'
-                )
-        return ""
+    def add_twins(self, metrics: Any) -> Any:
+        """Return a copy of a result with the twins. What is no mapping, such as None, stays as it is."""
+        if not isinstance(metrics, Mapping):
+            return metrics
+        merged = {**metrics, **self.twins}
+        return MetricRecord(merged) if isinstance(metrics, MetricRecord) else merged
 
-    def _read_claims(self, replies: Sequence[Reply]) -> list[Claims]:
-        return [omit_metric(reply.metrics, self.weighted_by) for reply in replies]
+    def compute_means(self, contents: Iterable[RecordDict], weighted_by: str) -> MetricRecord:
+        """Return what Flower's own metric function does, but without values that are not finite.
+
+        Unlike that function, it accepts replies that differ in their metrics.
+        """
+        claims = []
+        for content in contents:
+            records = select_records(content, MetricRecord).values()
+            claims.append(dict(next((record for record in records if weighted_by in record), {})))
+        weights = np.array([as_float(values.pop(weighted_by)) for values in claims])  # type: ignore[arg-type]
+        means = MetricRecord()
+        for name, clients, numbers in self._list_common_metrics(claims):
+            means[name] = _match_form(compute_clipped_mean(numbers, weights[clients], f=0), claims[clients[0]][name])
+        return means
+
+    def _list_common_metrics(self, claims: Sequence[Claims]) -> Iterator[tuple[str, list[int], NDArray[np.float64]]]:
+        """Yield each metric that most clients report, or more than 2f, in its most common form.
+
+        f clients could invent any number of names.
+        """
+        seen = set()
+        for name, clients, numbers in list_numeric_claims(claims):
+            is_common = 2 * len(clients) > len(claims) or len(clients) > 2 * self.f
+            if is_common and name not in seen:
+                seen.add(name)
+                yield name, clients, numbers
+
+
+def _match_form(mean: NDArray[np.float64], reported: Any) -> Any:
+    return mean.tolist() if isinstance(reported, list) else float(mean[0])

@@ -6,7 +6,6 @@ its clients would sample the minimum of two.
 
 from __future__ import annotations
 
-import inspect
 import time
 from collections.abc import Callable, Collection
 from logging import getLogger
@@ -99,7 +98,7 @@ def wait_for_validators(nodes: Collection[int], grid: Any, is_resumed: bool) -> 
 class Sampling:
     """The sampling of a step: "train", "fit" or "evaluate". `unit` is "nodes", or "clients" in the older API.
 
-    A strategy that neither calls its base nor reads Flower's settings for the sample is expected to take all nodes.
+    A strategy is expected to follow Flower's settings for the sample. One that has none is expected to take all nodes.
 
     Attributes
     ----------
@@ -114,15 +113,9 @@ class Sampling:
         self.available_setting = self.setting
         self._size_setting = f"min_{step}_{unit}"
         self._fraction_setting = f"fraction_{step}"
-        layers = [layer for layer in list_nested_strategies(strategy) if hasattr(layer, f"min_{step}_{unit}")]
-        method: Any = getattr(type(layers[0]), self.step, None) if layers else None
-        self.is_certain = method is not None and is_from_flower(method)
-        names = set(getattr(getattr(inspect.unwrap(method), "__code__", None), "co_names", ()))
-        usual_names = ({self.step}, {f"num_{step}_{unit}"}, {f"fraction_{step}", f"min_{step}_{unit}"})
-        uses_settings = any(usual <= names for usual in usual_names)
-        known = None  # the layer whose settings tell the size of the sample
-        if self.is_certain or uses_settings:
-            known = layers[0]
+        layers = (layer for layer in list_nested_strategies(strategy) if hasattr(layer, self._size_setting))
+        known = next(layers, None)
+        self.is_certain = is_from_flower(getattr(type(known), self.step, None))
         self._has_settings = known is not None
         self.fraction = float(getattr(known, f"fraction_{step}", 1))
         self.smallest = int(getattr(known, f"min_{step}_{unit}", 0))

@@ -7,7 +7,6 @@ with the dtypes and buffers that are sent out next.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Collection, Iterable
 from functools import cache
 from typing import Any
@@ -19,10 +18,8 @@ from byzflow_flower.arrays.records import select_records
 from byzflow_flower.internals import CHECK_REPLIES_STEP, UncheckedFedAvg
 from byzflow_flower.robust.metric_functions import is_from_flower
 from byzflow_flower.robust.start_call import StartCall
-from byzflow_flower.robust.watched_reply import pause_watching
 
 TRAIN_STEPS = ("aggregate_train", "aggregate_fit", CHECK_REPLIES_STEP)
-EVALUATE_STEPS = ("aggregate_evaluate", CHECK_REPLIES_STEP)
 AVERAGING_CLASSES = frozenset({
     "FedAvg", "FedAvgM", "FedProx", "FedOpt", "FedAdam", "FedYogi", "FedAdagrad", "FaultTolerantFedAvg",
     "DifferentialPrivacyClientSideFixedClipping",
@@ -54,10 +51,10 @@ def find_innermost(strategy: Strategy) -> Strategy:
     return strategy
 
 
-def find_custom_step(strategy: Any, steps: Iterable[str], averages: Collection[str] = AVERAGING_CLASSES) -> str:
+def find_custom_step(strategy: Any, steps: Iterable[str], averages: Collection[str] | None = AVERAGING_CLASSES) -> str:
     """Return the name of a method among `steps` that may do something for each client, or "".
 
-    Only methods of Flower that byzflow knows do not. A subclass of FedAvg proves nothing.
+    Only those of the Flower classes in `averages` do not. With None, the result is a method that the app overrides.
     """
     for layer in list_nested_strategies(strategy):
         for step in steps:
@@ -65,7 +62,8 @@ def find_custom_step(strategy: Any, steps: Iterable[str], averages: Collection[s
             owner = getattr(method, "__qualname__", "").partition(".")[0]
             if method is None or str(getattr(method, "__module__", "")).startswith("byzflow_flower."):
                 continue
-            if not is_from_flower(method) or (step in TRAIN_STEPS and owner not in averages):
+            may_weigh_clients = step in TRAIN_STEPS and averages is not None and owner not in averages
+            if may_weigh_clients or not is_from_flower(method):
                 return f"{type(layer).__name__}.{step}"
     return ""
 
@@ -75,34 +73,11 @@ def is_older_api(strategy: Any) -> bool:
     return type(strategy).__module__ == "byzflow_flower.legacy"
 
 
-def can_pass_on(strategy: Any) -> bool:
-    """Return whether a strategy's own steps can hand their replies to a step of Flower that only averages them."""
-    if is_older_api(strategy):
-        strategy = strategy.strategy
-    elif not isinstance(strategy, FedAvg):
-        return False
-    if len(list_nested_strategies(strategy)) > 1:
-        return False
-    if "aggregate_train" in vars(strategy) or find_custom_step(strategy, [CHECK_REPLIES_STEP]):
-        return False
-    return _find_flower_class(type(strategy)).__name__ in AVERAGING_CLASSES
-
-
-def _find_flower_class(cls: type[Strategy]) -> type[Strategy]:
-    return next(base for base in cls.__mro__ if is_from_flower(base))
-
-
-def extends_fedavg_evaluation(strategy: Any) -> bool:
-    """Return whether a subclass of FedAvg has an `aggregate_evaluate` whose code calls that of its base."""
-    code = getattr(inspect.unwrap(strategy.aggregate_evaluate), "__code__", None)
-    return isinstance(strategy, FedAvg) and code is not None and "aggregate_evaluate" in code.co_names
-
-
 def find_unknown_aggregate_method(strategy: Any) -> str:
     """Return the name of a method such as `aggregate_fit_custom`, which only a server of the app can call, or ""."""
     for layer in list_nested_strategies(strategy):
         for name in dir(type(layer)):
-            if name.startswith("aggregate") and name not in (*TRAIN_STEPS, *EVALUATE_STEPS):
+            if name.startswith("aggregate") and name not in (*TRAIN_STEPS, "aggregate_evaluate"):
                 return f"{type(layer).__name__}.{name}"
     return ""
 
@@ -156,15 +131,8 @@ class _FinishingStep:
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        replies = list(replies)
-        with pause_watching(replies):
-            arrays, metrics = super().aggregate_train(server_round, replies)  # type: ignore[misc]
-            return arrays and self._finish_model(arrays), metrics
-
-    def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> Any:
-        replies = list(replies)
-        with pause_watching(replies):
-            return super().aggregate_evaluate(server_round, replies)  # type: ignore[misc]
+        arrays, metrics = super().aggregate_train(server_round, replies)  # type: ignore[misc]
+        return arrays and self._finish_model(arrays), metrics
 
 
 class _OuterSteps:
@@ -206,7 +174,7 @@ def _make_robust_class(cls: type[Strategy]) -> type[Strategy]:
 
     The new class has no code of its own. It is made here, because a user's class is known no earlier.
     """
-    flower_class = _find_flower_class(cls)
+    flower_class = next(base for base in cls.__mro__ if is_from_flower(base))
     bases = (
         (_FinishingStep, _SameModelFedAvg)
         if flower_class is FedAvg
