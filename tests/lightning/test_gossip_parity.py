@@ -21,9 +21,7 @@ from byzflow.common.state_tree import decode_state_tree, encode_state_tree
 from byzflow.errors import CheckpointError, FederationError, ModelError, SpecError
 from byzflow.federation import Checkpoint, Supervision
 from byzflow.learning.randomness import seed_global_rngs
-from byzflow.learning.trainer_needs import list_trainer_needs
 from byzflow_lightning import GossipTraining
-from byzflow_lightning.gossip.simulation.training import Peer
 from tests.lightning.model import CLASSES, FEATURES, make_blobs
 from tests.lightning.small_models import PACKAGES, make_loader, make_module, silence_lightning
 from tests.lightning.twins import modules
@@ -143,24 +141,23 @@ def make_blob_loader(**options):
 
 
 @pytest.mark.parametrize(
-    ("make_module", "make_data", "quick"),
+    ("make_module", "make_data"),
     [
-        (LinearClassifier, make_blob_loader, True),
-        (partial(LinearClassifier, momentum=0.9), make_blob_loader, False),
-        (LrWarmupModule, make_blob_loader, False),
-        (RunLengthSchedulerModule, make_blob_loader, False),
-        (ModuleBuiltInSetup, make_blob_loader, False),
-        (LinearClassifier, NoisyBlobDataModule, False),
-        (LinearClassifier, lambda: make_blob_loader(sampler=DistributedSampler(make_blobs(40), 1, 0)), False),
+        (LinearClassifier, make_blob_loader),
+        (partial(LinearClassifier, momentum=0.9), make_blob_loader),
+        (LrWarmupModule, make_blob_loader),
+        (RunLengthSchedulerModule, make_blob_loader),
+        (ModuleBuiltInSetup, make_blob_loader),
+        (LinearClassifier, NoisyBlobDataModule),
+        (LinearClassifier, lambda: make_blob_loader(sampler=DistributedSampler(make_blobs(40), 1, 0))),
     ],
     ids={make_blob_loader: "batches"}.get,
 )
-def test_rounds_are_the_steps_of_one_fit(make_module, make_data, quick):
+def test_rounds_are_the_steps_of_one_fit(make_module, make_data):
     threads = set(threading.enumerate())
     training = make_single_peer_training(make_module(), [make_data(), make_data()], steps=3)
     module, baseline = train_and_get_first_module(training, 4), make_module()
     fit_in_plain_trainer(baseline, make_data(), max_steps=12, max_epochs=3)
-    assert isinstance(training[0], Peer) == quick
     torch.testing.assert_close(module.state_dict(), baseline.state_dict())
     assert not [thread for thread in set(threading.enumerate()) - threads if thread.name == "byzflow-peer"]
 
@@ -266,7 +263,7 @@ def test_a_checkpoint_of_peers_without_trainers_opens_with_its_counters(stop, tm
     """Version 0.1 wrote these states for all modules."""
     data = [make_blob_loader(), make_blob_loader()]
     train_and_get_first_module(
-        GossipTraining(LinearClassifier(), data, f=0, checkpoint=Checkpoint(tmp_path, every=stop)), stop
+        GossipTraining(LinearClassifier(), data, f=0, trainer=False, checkpoint=Checkpoint(tmp_path, every=stop)), stop
     )
     resumed = train_and_get_first_module(
         GossipTraining(LrWarmupModule(), data, f=0, checkpoint=Checkpoint(tmp_path, resume=True)), 12 - stop
@@ -314,16 +311,10 @@ def test_unsupported_modules_and_trainers_raise(tmp_path):
         def on_train_epoch_end(self):
             raise KeyError("val_loss")
 
-    class LayerReadingGlobalStep(nn.Linear):
-        def forward(self, x):
-            return super().forward(x) * self.owner[0].global_step
-
     async def start_training(training):
         await training.start()
 
-    data, hidden = [make_blob_loader(), make_blob_loader()], LinearClassifier()
-    hidden.net = LayerReadingGlobalStep(FEATURES, CLASSES)
-    hidden.net.owner = [hidden]
+    data = [make_blob_loader(), make_blob_loader()]
     with pytest.raises(SpecError, match=r"trainer.estimated_stepping_batches.*'max_steps'"):
         asyncio.run(start_training(GossipTraining(RunLengthSchedulerModule(), data, f=0)))
     with pytest.raises(CheckpointError, match=r"checkpoint\['vocabulary'\] is a object"):
@@ -334,20 +325,26 @@ def test_unsupported_modules_and_trainers_raise(tmp_path):
         GossipTraining(modules.ManualOptimizationModule(), [None] * 4, aggregator="ubar", f=1)
     with pytest.raises(FederationError, match=r"no peer.*round 5.*val_loss"):
         GossipTraining(FailsAfterEpoch(), data, f=0).train(9)
-    with pytest.raises(FederationError, match=r"trainer.global_step.*trainer=\{\}"):
-        GossipTraining(hidden, data, f=0).train(1)
 
 
-def test_the_needs_of_a_module_are_read_from_its_code():
-    class ModuleWithDynamicGetattr(LinearClassifier):
-        def compute_loss(self, batch):
-            return getattr(self, "global_" + "step")
+def test_a_hook_runs_once_for_each_peer_and_a_robust_name_is_the_own_value():
+    calls = []
 
-    assert list_trainer_needs(LinearClassifier()) == list_trainer_needs(nn.Linear(1, 1)) == []
-    assert list_trainer_needs(LrWarmupModule()) == ["global_step"]
-    assert list_trainer_needs(ModuleBuiltInSetup()) == ["setup"]
-    assert list_trainer_needs(ModuleWithDynamicGetattr()) == ["compute_loss"]
-    assert "automatic_optimization" in list_trainer_needs(modules.ManualOptimizationModule())
+    class Counted(LinearClassifier):
+        def training_step(self, batch, index):
+            self.log("step", float(self.global_step), on_step=False, on_epoch=True, batch_size=1)
+            return super().training_step(batch, index)
+
+        def configure_optimizers(self):
+            calls.append(self)
+            return super().configure_optimizers()
+
+    data = [make_blob_loader(), make_blob_loader()]
+    GossipTraining(Counted(), data, f=0).train(1)
+    assert len(calls) == 2
+    stopper = pl.callbacks.EarlyStopping("robust/step", patience=1)
+    module = train_and_get_first_module(GossipTraining(Counted(), data, f=0, trainer={"callbacks": [stopper]}), 20)
+    assert (module.global_step, module.trainer.callback_metrics["robust/step"]) == (10, 7)
 
 
 def test_a_node_without_a_trainer_refuses_or_names_what_it_would_skip(caplog):

@@ -299,6 +299,27 @@ def test_validation_that_sees_no_new_model_gets_a_warning(caplog):
     assert caplog.text.count("from before the training") == 3
 
 
+@pytest.mark.parametrize("name", ["loss", "train_loss"])
+def test_a_monitored_robust_name_steers_a_site_as_its_own_score_does(name, tmp_path):
+    class Logging(sites.Plain):
+        def training_step(self, batch, batch_idx):
+            self.log("train_loss", 1.0 + self.index, on_step=False, on_epoch=True, batch_size=1)
+            return self.compute_loss(batch)
+
+    def fit(monitor):
+        def make_callbacks(index):
+            saver = callbacks.ModelCheckpoint(tmp_path / monitor / str(index), monitor=monitor)
+            return [saver, callbacks.EarlyStopping(monitor, min_delta=9, patience=2)]
+
+        modules = make_modules(Logging)
+        results = fit_sites(modules, make_callbacks, {"every_n_steps": 6}, max_epochs=9)
+        assert all(("robust/loss" in trainer.callback_metrics) == (monitor == "robust/loss") for trainer, _ in results)
+        scores = [trainer.checkpoint_callback.best_model_score for trainer, _ in results]
+        return scores, [len(module.validated) for module in modules]
+
+    assert fit(f"robust/{name}") == fit(name)
+
+
 def test_early_stopping_still_ends_a_run_that_does_not_improve():
     modules = make_modules(sites.Plain)
     results = fit_sites(modules, lambda index: [make_stopper(9)], val_check_interval=1)

@@ -11,6 +11,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
+from byzflow_lightning.ddp.monitors import ROBUST
 from byzflow_lightning.gossip.other_callbacks import find_callbacks
 
 WRAPPER_ATTRIBUTES = "step", "state_dict", "__getstate__"
@@ -95,7 +96,7 @@ class Patience:
         self._values[key] = math.nan if value is None else float(value)
         if not is_repeat:
             return True
-        hook = self._find_training_hook(monitor)
+        hook = self._find_training_hook(monitor and monitor.removeprefix(ROBUST))
         if monitor is None or hook == "on_train_epoch_end":  # the value may come from the training or the validation
             return not math.isclose(self._values[key], last, rel_tol=EQUAL_VALUE_RATIO)
         return hook is not None

@@ -20,7 +20,9 @@ from byzflow.federation.nodes import LearnerNode
 from byzflow.learning.learner import Learner
 from byzflow.learning.model_vector import check_finite
 from byzflow_lightning import internals
+from byzflow_lightning.ddp.hooks import wrap_method
 from byzflow_lightning.flower.silent_trainers import TrainerFactory, discard_output, silence
+from byzflow_lightning.gossip.robust_names import list_name_wrappers
 from byzflow_lightning.gossip.simulation.paused_fit import PausedFit, find_loader_generators, is_datamodule
 from byzflow_lightning.virtual_workers.worker_step import preserve_training_modes
 
@@ -67,6 +69,8 @@ class TrainerPeer(LearnerNode):
             raise SpecError(f"a peer trains on one device, got {type(trainer.strategy).__name__}: {hint}")
         if self._seed:  # the seed is the peer's number, and only the first one writes, as rank 0 does in DDP
             discard_output(trainer, module)
+        for owner, name, wrapper in list_name_wrappers(trainer):
+            wrap_method(owner, name, wrapper)
         planned_steps = plan.rounds and plan.rounds * plan.steps
         fit = PausedFit(trainer, module, self._data, self._seed, planned_steps, state)
         try:
@@ -218,11 +222,6 @@ class _BatchList:
         return len(self.batches)
 
 
-def has_several_loaders(data: Any) -> bool:
-    is_list = isinstance(data, list | tuple) and any(isinstance(part, DataLoader) for part in data)
-    return is_list or isinstance(data, Mapping) or type(data).__name__ == "CombinedLoader"
-
-
 def _make_loader(data: Any) -> Any:
     """Return the data in a form in which a Trainer reads the batches that a `Learner` would."""
     match data:
@@ -230,7 +229,7 @@ def _make_loader(data: Any) -> Any:
             if len(x) != len(y) or not len(x):
                 raise DataError(f"a peer needs as many samples as labels, and one at least: got {len(x)} and {len(y)}")
             return DataLoader(TensorDataset(x, y), min(PAIR_BATCH_SIZE, len(x)), shuffle=True, drop_last=True)
-        case list() if not has_several_loaders(data):
+        case list() if not any(isinstance(part, DataLoader) for part in data):
             return _BatchList(data)
     return data
 
@@ -261,7 +260,8 @@ def _track_optimizer_steps(trainer: Any, learner: Learner) -> None:
         learner.steps += 1
         parameters = [p for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
         gradients = (p.grad.coalesce().values() if p.grad.is_sparse else p.grad for p in parameters)
-        if getattr(plugin, "scaler", None) is None and not all(map(is_finite, gradients)):  # a scaler skips by itself
+        has_scaler = getattr(plugin, "scaler", None) is not None  # it skips by itself
+        if not parameters or not (has_scaler or all(map(is_finite, gradients))):
             learner.skipped += 1
             for parameter in parameters:
                 parameter.grad = None
