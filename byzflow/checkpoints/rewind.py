@@ -11,11 +11,13 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.aggregation.state import as_checkpoint_error, load_state, read_state_file, save_state
+from byzflow.checkpoints.global_model import GLOBAL_MODEL_FILE, encode_global_model
 from byzflow.checkpoints.history_file import EARLIER, get_history_path
 from byzflow.checkpoints.run_folder import (
     ABANDONED,
     ACCOUNTANT,
     DISCARDED,
+    FLOWER_FILE,
     NOTES,
     SUSPECT_HISTORY,
     get_kept_folder,
@@ -72,6 +74,8 @@ def rewind_run(checkpoint: Path, rounds: int, folder: Path, suspects: SuspectHis
             start = history.read_bytes()[:history_bytes]
             replace_file(get_history_path(file), start, is_private=True)  # no link: the new run appends
         save_state(file, saved)
+        if file.name == FLOWER_FILE:
+            replace_file(unfinished / GLOBAL_MODEL_FILE, encode_global_model(saved["model"]))
         with suppress(FileNotFoundError):
             folder.rmdir()
         unfinished.rename(folder)

@@ -36,13 +36,14 @@ def load_named_arrays(arrays: Mapping[str, Tensor], module: nn.Module) -> None:
 
 def _name_listed_arrays(arrays: Mapping[str, Tensor], module: nn.Module) -> Mapping[str, Tensor]:
     """Return the arrays of a list, which Flower numbers, by the names of the state dict or of the parameters."""
-    if list(arrays) != [str(place) for place in range(len(arrays))]:
+    places = [str(place) for place in range(len(arrays))]
+    if arrays.keys() != set(places):  # a safetensors file has its own order
         return arrays
     parameters = dict(module.named_parameters())
     trainable = [name for name, parameter in parameters.items() if parameter.requires_grad]
     for names in module.state_dict(), parameters, trainable:
         if len(names) == len(arrays):
-            return dict(zip(names, arrays.values(), strict=True))
+            return {name: arrays[place] for name, place in zip(names, places, strict=True)}
     return arrays
 
 

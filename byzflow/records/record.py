@@ -29,6 +29,9 @@ class Basis(TypedDict, total=False):
     """Whether participants computed them on their own data, so that the page of one site must not show them."""
     final_metrics: dict[str, float]
     """In the last round of a Flower run, the server's own evaluation of the model that the run returns."""
+    model_sha256: str
+    byzflow_version: str
+    """In the last round of a finished run, the digest of its model's file, and the release that wrote that file."""
     doubt: str
     """WRONG if `server_loss` has failed its test, and UNSUITABLE if the aggregator warns of it."""
     sources: dict[str, str]

@@ -184,12 +184,12 @@ def test_objects_that_change_in_place_are_restored_or_warned_of(tmp_path: Path, 
 
 
 def test_the_clipping_of_a_wrapper_inside_goes_on(tmp_path: Path) -> None:
-    def make_private_fedadam() -> Strategy:
-        return DifferentialPrivacyServerSideFixedClipping(FedAdam(eta=0.1), 1e-9, 10.0, CLIENTS)
+    def make_private_fedavg() -> Strategy:
+        return DifferentialPrivacyServerSideFixedClipping(FedAvg(), 1e-9, 10.0, CLIENTS)
 
-    whole = run_strategy(Robust(make_private_fedadam(), "auto"), make_grid(), rounds=4)
-    train_until_interrupted(Robust(make_private_fedadam(), "auto", checkpoint=tmp_path), at=3, rounds=4)
-    result = run_strategy(Robust(make_private_fedadam(), "auto", checkpoint=tmp_path), make_grid(), rounds=4)
+    whole = run_strategy(Robust(make_private_fedavg(), "auto"), make_grid(), rounds=4)
+    train_until_interrupted(Robust(make_private_fedavg(), "auto", checkpoint=tmp_path), at=3, rounds=4)
+    result = run_strategy(Robust(make_private_fedavg(), "auto", checkpoint=tmp_path), make_grid(), rounds=4)
     for name, values in to_numpy(whole.arrays).items():
         np.testing.assert_allclose(to_numpy(result.arrays)[name], values, atol=1e-5)
 

@@ -12,7 +12,6 @@ from typing import Any
 from byzflow.common.output_files import append_bytes, cut_file
 from byzflow.records.round_audit import RoundAudit, list_participants
 from byzflow.records.tables import Line, shorten_line
-from byzflow.records.writer import append_lines
 
 SPARE_BYTES = 2048  # for the final model's loss and its dozen metrics
 
@@ -34,10 +33,11 @@ def encode_audit(audit: RoundAudit, before: RoundAudit | None = None, is_final: 
     return _encode_line(line, len(data) + SPARE_BYTES) if is_final else data
 
 
-def restore_file(path: Path, saved: Sequence[bytes], is_rewound: bool) -> bytes:
-    """Let the file end with the lines of a checkpoint, each once, and return the last one. Raises OSError.
+def prepare_resume(path: Path, saved: Sequence[bytes], is_rewound: bool) -> tuple[Sequence[bytes], bytes]:
+    """Return the lines of a checkpoint that the file lacks, and its last line once it has them. Raises OSError.
 
-    The resumed run repeats all that follows them. The rounds that a rollback has abandoned stay, as do other runs.
+    All that follows those lines is cut, because the resumed run repeats it. The rounds that a rollback has abandoned
+    stay, as do other runs.
     """
     places = {_identify_line(line): place for place, line in enumerate(saved)}
     lines = path.read_bytes().splitlines(keepends=True) if path.is_file() else []
@@ -46,13 +46,11 @@ def restore_file(path: Path, saved: Sequence[bytes], is_rewound: bool) -> bytes:
         later.append(lines.pop())
     later_rounds = [number for step, number, _ in map(_identify_line, later) if step == "train"]
     if not lines or (not is_rewound and min(later_rounds, default=math.inf) <= _identify_line(lines[-1])[1]):
-        append_lines(path, saved)
-        return saved[-1]
+        return saved, saved[-1]
     if later and not is_rewound:
         cut_file(path, sum(map(len, lines)), has_results=bool(later_rounds))
     missing = saved[places[_identify_line(lines[-1])] + 1 :]
-    append_lines(path, missing)
-    return missing[-1] if missing else lines[-1]
+    return missing, missing[-1] if missing else lines[-1]
 
 
 def _identify_line(line: bytes) -> tuple[str, int, str]:

@@ -14,6 +14,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
+import byzflow
 from byzflow.common.attributes import StoredPart
 from byzflow.common.output_files import prepare_audit_file
 from byzflow.errors import ByzflowError, sanitize_line
@@ -35,6 +36,7 @@ from byzflow_flower.audit.self_reports import compute_medians, select_reports
 log = getLogger("flwr").log  # Flower's own logger
 MAX_METRICS, MAX_METRIC_CHARS = 12, 60
 MAX_READ_METRICS = 200
+MODEL_KEYS = "model_sha256", "byzflow_version"
 UNCHANGED = (
     "The clients' updates never changed the model. "
     "Next: check that the clients send their trained weights, and that your strategy uses the replies."
@@ -43,7 +45,10 @@ PUBLIC_STATE = (
     *("training", "evaluation", "restored", "members", "set_aside", "abandoned", "kept_folder", "names", "client_ids"),
     *("claimed_names", "last_round", "unchanged_rounds"),
 )
-PRIVATE_STATE = ("exclude_after", "file", "earlier_evaluations", "server_metrics", "last_line")
+PRIVATE_STATE = (
+    *("exclude_after", "file", "earlier_evaluations", "server_metrics"),
+    *("last_line", "last_evaluation", "unwritten"),
+)
 
 
 class AuditTrail(StoredPart):
@@ -68,8 +73,10 @@ class AuditTrail(StoredPart):
     _server_metrics: Mapping[str, float] = {}
     _written_reputation: Reputation | None = None  # whose scores the file has
     last_round: int | None = None
-    """The round after which the final model is measured, if it is."""
-    _last_line = b""  # of that round's training, in the file
+    """The round after which the final model is measured or saved, if it is."""
+    _last_line = b""  # of the latest round's training, in the file
+    _last_evaluation = b""  # the line after it
+    _unwritten: tuple[bytes, ...] = ()  # the lines that a full disk has refused
     unchanged_rounds = 0
     """The last rounds in a row with an update of zero, or in which the strategy returned no model."""
     restored: Sequence[RoundAudit] = ()
@@ -135,12 +142,11 @@ class AuditTrail(StoredPart):
         if self._file is None or not lines:
             return
         try:
-            last_line = audit_file.restore_file(self._file, lines, is_rewound=bool(self.abandoned))
+            missing, self._last_line = audit_file.prepare_resume(self._file, lines, is_rewound=bool(self.abandoned))
+            self._unwritten = tuple(missing)
+            self._flush_lines(self._file)
         except OSError as error:
             log(WARNING, "the audit may lack or repeat a round: %s", error)
-            return
-        if self.restored[-1].server_round == self.last_round:
-            self._last_line = last_line
 
     def write_saved_round(self) -> None:
         """Write the round of training that waits for its checkpoint. A kill between the two then repeats no line."""
@@ -192,7 +198,7 @@ class AuditTrail(StoredPart):
         audit = replace(audit, set_aside=self.set_aside, abandoned=self.abandoned, kept_folder=self.kept_folder)
         audit = self._add_names_and_time(replace(audit, model_metrics=self._server_metrics))
         self.abandoned = ()
-        self._last_line = b""
+        self._last_line = self._last_evaluation = b""
         self._server_metrics = {}
         before = self.training[-1] if self.training else None
         if before is not None and audit.server_round <= before.server_round:
@@ -242,17 +248,29 @@ class AuditTrail(StoredPart):
 
         return evaluate_and_record
 
+    def record_model(self, sha256: str) -> None:
+        """Tie the run to the file of its final model."""
+        if self.training or self.restored:  # the earliest checkpoints have no audits
+            self.latest.basis.update({"model_sha256": sha256, "byzflow_version": byzflow.__version__})
+
     def finish_run(self) -> None:
-        """Add what was measured on the final model to the last round, whose line is in the file already."""
-        self.last_round = None
+        """Add what is known of the final model to the last round, whose lines are in the file already."""
         basis = self.latest.basis
         if self._server_metrics:
             basis["final_metrics"] = dict(self._server_metrics)
+        model = {key: value for key, value in basis.items() if key in MODEL_KEYS}
+        is_finished = bool(model) or self.latest.server_round == self.last_round
+        self.last_round = None
+        if self._file is None:
+            return
         try:
-            if self._file is not None and self._last_line:
+            self._flush_lines(self._file)
+            if is_finished and self._last_line:
                 audit_file.replace_basis(self._file, self._last_line, basis)
+            if model and self._last_evaluation:
+                audit_file.replace_basis(self._file, self._last_evaluation, model)
         except OSError as error:
-            log(WARNING, "the audit lacks the evaluation of the final model: %s", error)
+            log(WARNING, "the audit lacks the end of the run: %s", error)
 
     def _add_names_and_time(self, audit: RoundAudit) -> RoundAudit:
         nodes = list_participants(audit)
@@ -265,12 +283,13 @@ class AuditTrail(StoredPart):
     def _write_outputs(self, audit: RoundAudit, before: RoundAudit | None = None) -> None:
         is_training = audit.step == "train"
         if self._file is not None or self.unsaved is not None:
-            is_final = is_training and audit.server_round == self.last_round
-            line = audit_file.encode_audit(audit, before, is_final)
+            may_grow = is_training or self.unsaved is not None  # an evaluation only gets the saved model's digest
+            line = audit_file.encode_audit(audit, before, may_grow and audit.server_round == self.last_round)
             if is_training:
                 self._written_reputation = self.reputation
-            if is_final:
                 self._last_line = line
+            else:
+                self._last_evaluation = line
             if self.unsaved is not None:
                 self.unsaved.append((audit.step, audit.server_round, line))
             if self.unsaved is None or not is_training:
@@ -283,10 +302,15 @@ class AuditTrail(StoredPart):
 
     def _append_line(self, number: int, line: bytes) -> None:
         if self._file is not None:
-            written, self._written_reputation = self._written_reputation, None  # after a failure, a line is whole
+            self._unwritten += (line,)
             with _warn_of_full_disk(number):
-                append_lines(self._file, [line])
-                self._written_reputation = written
+                self._flush_lines(self._file)
+
+    def _flush_lines(self, file: Path) -> None:
+        """Append the lines that the file lacks. Raises OSError, and keeps them for the next time."""
+        if self._unwritten:
+            append_lines(file, self._unwritten)
+            self._unwritten = ()
 
 
 @contextmanager

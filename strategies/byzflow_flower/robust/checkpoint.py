@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from logging import getLogger
 from pathlib import Path
@@ -12,8 +13,10 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from byzflow.aggregation.state import as_checkpoint_error, has_checkpoint
+from byzflow.checkpoints.global_model import GLOBAL_MODEL_FILE, encode_global_model
 from byzflow.checkpoints.run_folder import ACCOUNTANT, DISCARDED, FLOWER_FILE, RunFolder, WarnOnce
-from byzflow.errors import CheckpointError, FederationError
+from byzflow.common.output_files import keep_earlier_result, replace_file
+from byzflow.errors import CheckpointError, FederationError, NotWritten
 from byzflow.verdicts.recovery import format_exclusion
 from byzflow.verdicts.rounds import FLOWER
 from byzflow_flower.arrays.npy import encode_array
@@ -48,6 +51,32 @@ def prepare_checkpoint_file(folder: str | Path) -> Path:
     except OSError as error:
         raise CheckpointError(f"checkpoint={str(folder)!r} must be a folder for this run: {error.strerror}") from None
     return path / FLOWER_FILE
+
+
+class _ModelFile:
+    """The model beside the checkpoint. A file of that name with another model than `saved` is kept."""
+
+    def __init__(self, path: Path, saved: ArrayRecord) -> None:
+        self._path = path
+        self._saved: ArrayRecord | None = saved  # until the first write
+
+    def write(self, model: ArrayRecord) -> bytes:
+        """Return the file's new content. Raises NotWritten."""
+        content = _encode_model(model)
+        try:
+            if self._saved is not None and self._path.is_file():
+                own_contents = content, _encode_model(self._saved)
+                if self._path.read_bytes() not in own_contents:
+                    keep_earlier_result(self._path)
+            self._saved = None
+            replace_file(self._path, content)
+        except OSError as error:
+            raise NotWritten(f"{self._path} is not written: {error.strerror}") from None
+        return content
+
+
+def _encode_model(model: ArrayRecord) -> bytes:
+    return encode_global_model({name: array.numpy() for name, array in model.items()})
 
 
 class ResumableRun(Strategy):
@@ -97,6 +126,7 @@ class ResumableRun(Strategy):
             self._restore(folder.load(upgrade_checkpoint, is_private=noise is not None))
         else:
             logger.info("Each round is saved to %s", self.file)
+        self._model_file = _ModelFile(self.file.with_name(GLOBAL_MODEL_FILE), self.model)
         self._lacks_first_save = folder.begin()
         self.finished = folder.resumed_rounds
         self._trail.abandoned = folder.abandoned
@@ -209,6 +239,13 @@ class ResumableRun(Strategy):
 
         return evaluate_or_load
 
+    def finish(self) -> None:
+        """Let the folder have the final model, also if this call has trained no round, and the audit its digest."""
+        if not self.model:  # a strategy's own loop may have called no step
+            return
+        with self._save_failure.catch():
+            self._trail.record_model(hashlib.sha256(self._model_file.write(self.model)).hexdigest())
+
     def close(self) -> None:
         """Enable Flower's log again, also if the run ends among its finished rounds."""
         logger.disabled = self._log_was_disabled
@@ -230,7 +267,7 @@ class ResumableRun(Strategy):
             logger.warning("%s, so no client trains; to train on, raise num_rounds", resumed)
 
     def _save_round(self, server_round: int) -> None:
-        """Write the checkpoint. A failure is a warning; with an accountant, it ends the run."""
+        """Write the checkpoint, and then the model. A failure is a warning, unless it loses spent privacy."""
         state = {
             "rounds": server_round,
             "model": {name: array.numpy() for name, array in self.model.items()},
@@ -248,6 +285,7 @@ class ResumableRun(Strategy):
         if self._noise is None:
             with self._save_failure.catch(CheckpointError):
                 self._folder.save(state, self._metrics.store)
+                self._model_file.write(self.model)
             return
         try:
             self._folder.save(state, self._metrics.store)
@@ -256,6 +294,8 @@ class ResumableRun(Strategy):
                 f"round {server_round} is not saved, so its model is not sent: a resumed run would not count its "
                 f"epsilon. Fix this and start the run again: {error}"
             ) from None
+        with self._save_failure.catch():
+            self._model_file.write(self.model)
 
     def _restore_strategies(self) -> None:
         """Set the attributes of the strategies as they were after the last finished round."""

@@ -68,6 +68,8 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
             _record_final_loss(run, result)
         if run.rounds > 1:  # an app that asks for single rounds decides itself when to give up
             _raise_if_untrained(run, run.f)
+        if run.resumable is not None:
+            run.resumable.finish()
         return result
 
 
@@ -125,7 +127,7 @@ def _prepare_flower_loop(robust: Robust, run: RobustRun, call: StartCall, knows_
     evaluate = call.get_argument("evaluate_fn")
     if evaluate is not None:
         call.set_argument("evaluate_fn", run.trail.record_results(evaluate))
-    if evaluate is not None or _needs_final_loss(run):
+    if evaluate is not None or run.resumable is not None or _needs_final_loss(run):
         run.trail.last_round = call.get_argument("num_rounds")
     if run.resumable is not None:
         run.resumable.prepare_call(call)
