@@ -1,4 +1,4 @@
-"""Nobody can repeat the noise of a deployed site, unless its config file has a seed."""
+"""Nobody can repeat the noise of a deployed site, whatever seed its config file has."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from byzflow.learning.learner import Learner
 from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
 
 DRAWS: list[tuple[float, float, float]] = []
-NOISY = {"model.name": f"{__name__}:NoisyModel", "federation.seed": None}
-IMAGES = dict.fromkeys(("data.train", "data.test", "data.features", "data.classes", "federation.seed")) | {
+NOISY = {"model.name": f"{__name__}:NoisyModel", "federation.seed": 7}
+IMAGES = dict.fromkeys(("data.train", "data.test", "data.features", "data.classes")) | {
     "data.name": "tests.config.images:load"
 }
 
@@ -30,6 +30,29 @@ class NoisyModel(nn.Linear):
     def forward(self, x: Tensor) -> Tensor:
         DRAWS.append((float(torch.randn(())), np.random.normal(), random.random()))
         return super().forward(x + sum(DRAWS[-1]))
+
+
+class OwnGenerators(nn.Linear):
+    """Its generators follow from the seed with which all sites build the first model."""
+
+    def __init__(self) -> None:
+        super().__init__(4, 3)
+        seed = torch.initial_seed()
+        self.torch_rng = torch.Generator().manual_seed(seed)
+        self.numpy_rng = np.random.default_rng(seed)
+        self.python_rng = random.Random(seed)
+
+    def forward(self, x: Tensor) -> Tensor:
+        DRAWS.append(
+            (float(torch.randn((), generator=self.torch_rng)), self.numpy_rng.normal(), self.python_rng.random())
+        )
+        return super().forward(x)
+
+
+def make_hooked_model() -> nn.Module:
+    model = nn.Linear(4, 3)
+    model.register_forward_hook(lambda *_: DRAWS.append((float(torch.randn(())), np.random.normal(), random.random())))
+    return model
 
 
 def make_site(keys: dict[str, Any]) -> Any:
@@ -44,9 +67,19 @@ def record_draws(site: Any) -> set[float]:
     return {number for draw in DRAWS for number in draw}
 
 
-@pytest.mark.parametrize("topology", ["star", "complete"])
-def test_another_process_starts_alike_and_draws_other_noise(topology: str) -> None:
-    site, imitation = (make_site(NOISY | {"federation.topology": topology}) for _ in range(2))
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {},
+        {"federation.seed": None},
+        {"federation.topology": "complete"},
+        {"model.name": f"{__name__}:OwnGenerators"},
+        {"model.name": f"{__name__}:make_hooked_model"},
+    ],
+    ids=str,
+)
+def test_another_process_starts_alike_and_draws_other_noise(keys: dict[str, Any]) -> None:
+    site, imitation = (make_site(NOISY | keys) for _ in range(2))
     assert site.get_parameters().equal(imitation.get_parameters())
     assert site.learner.batches.x.equal(imitation.learner.batches.x)
     assert not site.next_batch()[0].equal(imitation.next_batch()[0])
@@ -70,16 +103,15 @@ def test_dropout_and_augmentation_are_private(keys: dict[str, Any]) -> None:
     assert not torch.equal(*(site.local_update() for site in sites))
 
 
-@pytest.mark.parametrize(
-    "keys", [NOISY | {"federation.seed": 0}, NOISY | {"federation.seed": 3}, {"federation.seed": None}], ids=str
-)
-def test_a_given_seed_or_a_model_without_noise_repeats_the_simulation(keys: dict[str, Any]) -> None:
-    simulated = schemas.build_on_topology(make_config(keys))[0]
-    assert make_site(keys).local_update().equal(simulated.learner.update(5))
+def test_a_model_without_noise_repeats_the_simulation() -> None:
+    simulated = schemas.build_on_topology(make_config({}))[0]
+    assert make_site({}).local_update().equal(simulated.learner.update(5))
 
 
 def test_a_simulation_needs_no_seed_to_repeat() -> None:
-    first, second = (schemas.build_on_topology(make_config(NOISY))[0].learner for _ in range(2))
+    first, second = (
+        schemas.build_on_topology(make_config(NOISY | {"federation.seed": None}))[0].learner for _ in range(2)
+    )
     assert first.update(2).equal(second.update(2))
 
 

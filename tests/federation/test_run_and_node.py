@@ -64,7 +64,7 @@ SHARED_CASES: list[Keys] = [
     {"metrics.every": 2, "metrics.audit": False, "metrics.digests": True, "metrics.mean_of_last": 2},
     {"training.optimizer": "adamw", "training.weight_decay": 0.1, "training.lr_schedule": "cosine"},
     {"training.optimizer": "adam", "training.lr_schedule": "inverse_sqrt", "model.init_std": 0.5},
-    IMAGES | {"data.standardize": True, "training.augment": ["crop", "flip"], "model.name": "cnn_dropout"},
+    IMAGES | {"data.standardize": True},
 ]
 STAR_CASES: list[Keys] = [
     {"federation.bits": 16, "federation.schema": "star"},
@@ -129,6 +129,7 @@ NOT_COMPARED = {
     **dict.fromkeys(("server.name", "server.keys"), "only secure the links"),
     **dict.fromkeys(("metrics.file", "metrics.monitors"), "only receive the reports"),
     **dict.fromkeys(("federation.keep_checkpoints", "federation.exclude_nodes"), "`byzflow run` refuses them"),
+    "training.augment": "a node draws it from the operating system",
     "data.root": "is the folder of downloads",
 }
 
