@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from copy import copy, deepcopy
+from copy import deepcopy
 from dataclasses import replace
 from importlib import import_module
 from typing import Any, TypeVar
@@ -36,7 +36,6 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".tuner.lr_finder", "_LRCallback"),
     PrivateNames(".loops:_EvaluationLoop", "_combined_loader _data_fetcher _data_source _results setup_data"),
     PrivateNames(".loops:_EvaluationLoop", "_store_dataloader_outputs on_run_end on_run_start run"),
-    PrivateNames(".loops:_EvaluationLoop", "_build_kwargs _build_step_args_from_hook_kwargs"),
     PrivateNames(".utilities:CombinedLoader", "_mode flattened limits"),
     PrivateNames(".trainer.connectors.data_connector:_DataLoaderSource", "dataloader"),
     PrivateNames(".plugins:Precision", "_after_closure"),
@@ -79,7 +78,6 @@ STEPPED_BATCHES_KEY = "_batches_that_stepped"
 UNSAVED_CHECKPOINT_FIELDS = (  # that a resumed ModelCheckpoint lacks
     *("_last_checkpoint_saved", "_last_global_step_saved", "_defer_save_until_validation", "current_score"),
 )
-METRIC_SYNC_SWITCHES = ("sync_on_compute", "_to_sync", "dist_sync_on_step")
 
 
 def list_private_names(package: str) -> list[PrivateNames]:
@@ -338,27 +336,6 @@ def get_active_results(trainer: Any) -> Any:
     return trainer._results
 
 
-def replace_validation_results(trainer: Any) -> tuple[Any, Any]:
-    """Give a Trainer new results of its validation, and a copy of their connector. Return both."""
-    loop = trainer.fit_loop.epoch_loop.val_loop
-    loop._results = type(loop._results)(training=False)
-    connector = trainer._logger_connector = copy(trainer._logger_connector)
-    vars(connector).update({name: dict(value) for name, value in vars(connector).items() if isinstance(value, dict)})
-    connector.reset_results()
-    return loop._results, connector
-
-
-def set_running_hook(module: Any, name: str) -> None:
-    module._current_fx_name = name
-
-
-def list_validation_arguments(trainer: Any, batch: Any, index: int, loader_index: int | None) -> tuple[Any, Any]:
-    """Return the arguments of `validation_step`, and those of the hooks around it."""
-    loop = trainer.fit_loop.epoch_loop.val_loop
-    options = loop._build_kwargs(batch, index, loader_index)
-    return loop._build_step_args_from_hook_kwargs(options, "validation_step"), tuple(options.values())
-
-
 def compute_logged_value(results: Any, entry: Any, on_step: bool) -> tuple[Any, Any]:
     """Return the value of an entry as callbacks get it, and the cached object, which each new value replaces."""
     value = results._get_cache(entry, on_step)
@@ -389,22 +366,23 @@ def list_growing_entries(metric: Any) -> list[str]:
 
 
 def has_default_sync(metric: Any) -> bool:
-    return type(metric)._sync_dist is import_module("torchmetrics").Metric._sync_dist
+    """Return whether a metric merges the ranks' states as torchmetrics does. MeanAveragePrecision does so for boxes."""
+    base = import_module("torchmetrics").Metric
+    cls = type(metric)
+    if metric.dist_sync_fn is not None or cls.sync is not base.sync:
+        return False
+    if cls._sync_dist.__module__ == "torchmetrics.detection.mean_ap":
+        return "segm" not in metric.iou_type
+    return cls._sync_dist is base._sync_dist
 
 
-def syncs_only_boxes(metric: Any) -> bool:
-    """Return whether a metric is a MeanAveragePrecision without masks, whose own sync is then the default one."""
-    return type(metric)._sync_dist.__module__ == "torchmetrics.detection.mean_ap" and "segm" not in metric.iou_type
+def is_synced_on_compute(metric: Any) -> bool:
+    return bool(metric._to_sync and not metric._is_synced and metric.distributed_available_fn())
 
 
 def needs_sync(metric: Any) -> bool:
     """Return whether `compute` would communicate."""
-    return bool(metric._to_sync and not metric._is_synced and metric._computed is None)
-
-
-def was_called(metric: Any) -> bool:
-    """Return whether a metric got samples by a call since its last reset, and not by `update` alone."""
-    return metric._forward_cache is not None
+    return metric._computed is None and is_synced_on_compute(metric)
 
 
 def count_updates(metric: Any) -> int:
@@ -431,12 +409,12 @@ def set_cached_result(metric: Any, result: Any) -> None:
 
 def compute_without_sync(metric: Any, compute: Callable[[], Any], update_count: int) -> Any:
     """Return a new result from the present state, as if it came from so many updates."""
-    count = metric._update_count
+    to_sync, count = metric._to_sync, metric._update_count
     metric._to_sync, metric._computed, metric._update_count = False, None, update_count
     try:
         return compute()
     finally:
-        metric._to_sync, metric._update_count = True, count
+        metric._to_sync, metric._update_count = to_sync, count
 
 
 @contextmanager

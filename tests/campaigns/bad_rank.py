@@ -87,7 +87,7 @@ def main(arguments: list[str]) -> None:
     attempts, violations = Counter[str](), list[str]()
     for seed in map(int, seeds):
         module = build_seeded(lambda seed=seed: NetWithAttackingRank(seed))  # type: ignore[misc]
-        stopping = EarlyStopping("loss", patience=2, check_on_train_epoch_end=True)
+        stopping = EarlyStopping("robust/loss", patience=2, check_on_train_epoch_end=True)
         trainer = fit_on_ranks(module, {}, {"max_epochs": 6}, RobustDDP(f=1), stopping)
         state = [values.tolist() for values in (*module.parameters(), *module.buffers())]
         rank_reports: list[Any] = [None] * get_world_size()

@@ -59,7 +59,7 @@ class MonitoredNet(Net):
     def configure_optimizers(self) -> Any:
         optimizer = super().configure_optimizers()
         plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, threshold=0.0)
-        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": plateau, "monitor": "val_loss"}}
+        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": plateau, "monitor": "robust/val_loss"}}
 
     def val_dataloader(self) -> Any:
         return DataLoader(make_blobs(16 * get_world_size(), seed=2), batch_size=8)
@@ -68,13 +68,13 @@ class MonitoredNet(Net):
 def collect_callback_decisions(fault: str, faulty_rank: int, sync: bool, strategy: bool) -> dict[str, Any]:
     """What the callbacks decided, by rank 0, and whether all replicas are equal."""
     folder = make_shared_folder()
-    best = callbacks.ModelCheckpoint(folder, "{epoch}", monitor="val_loss", save_top_k=2)
-    steps = callbacks.ModelCheckpoint(f"{folder}/steps", "{step}", monitor="train_loss_step", every_n_train_steps=5)
+    best = callbacks.ModelCheckpoint(folder, "{epoch}", monitor="robust/val_loss", save_top_k=2)
+    steps = callbacks.ModelCheckpoint(f"{folder}/steps", "{step}", "robust/train_loss_step", every_n_train_steps=5)
     trainer_callbacks: list[pl.Callback] = [
         best,
         steps,
-        callbacks.EarlyStopping("val_loss", patience=1),
-        callbacks.EarlyStopping("train_loss_epoch", patience=1, check_on_train_epoch_end=True),
+        callbacks.EarlyStopping("robust/val_loss", patience=1),
+        callbacks.EarlyStopping("robust/train_loss_epoch", patience=1, check_on_train_epoch_end=True),
     ]
     module = build_seeded(lambda: MonitoredNet(fault, faulty_rank, sync))
     options: dict[str, Any] = {"max_epochs": EPOCHS, "enable_checkpointing": True}

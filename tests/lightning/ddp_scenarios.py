@@ -20,7 +20,6 @@ import pytest
 import pytorch_lightning
 import torch
 import torch.distributed as dist
-import torchmetrics
 from lightning.fabric import Fabric
 from lightning.pytorch import callbacks
 from lightning.pytorch.loggers import CSVLogger
@@ -617,27 +616,6 @@ def train_with_weight_averaging() -> dict[str, bool]:
         fit_on_ranks(module, {}, {"max_epochs": 3}, RobustDDP(f=1), callback)
         reports[type(callback).__name__] = is_equal_on_all_ranks(flatten_parameters(module)) and module.accuracy() > 0.8
     return reports
-
-
-class NetWithWrongLabels(Net):
-    """Counts with a metric of torchmetrics; the last rank has the wrong labels."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.accuracy_metric = torchmetrics.Accuracy("multiclass", num_classes=4)
-
-    def validation_step(self, batch: Any, index: int) -> None:
-        x, y = batch
-        self.accuracy_metric(self(x), (y + (get_rank() == get_world_size() - 1)) % 4)
-        self.log("accuracy", self.accuracy_metric)
-        self.log("largest", float(get_rank()), reduce_fx="max", sync_dist=True)
-
-
-def validate_with_wrong_labels() -> dict[str, Any]:
-    """What `trainer.validate` tells, of a model that is nearly always right."""
-    module = build_seeded(NetWithWrongLabels)
-    trainer = fit_on_ranks(module, {}, {"max_epochs": 3}, RobustDDP(f=1, metrics="pooled"))
-    return trainer.validate(module, DataLoader(make_blobs(64, seed=2), batch_size=8), verbose=False)[0]
 
 
 class _OutOfMemoryInBackward(torch.autograd.Function):

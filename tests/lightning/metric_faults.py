@@ -1,20 +1,17 @@
-"""Run by three ranks: totals, undefined scores, late metrics and stateful ones, beside an excluded or broken rank 2."""
+"""Run by three ranks: totals, late metrics and stateful ones, beside an excluded or broken rank 2."""
 
 import json
 import logging
 import math
 from logging.handlers import BufferingHandler
 from pathlib import Path
-from unittest import mock
 
 import lightning.pytorch as pl
 import torch
 import torchmetrics as tm
 from lightning.pytorch.demos.boring_classes import BoringModel
-from torchmetrics import classification
 
 from byzflow_lightning import RobustDDP
-from byzflow_lightning.reducer.faults.reduction_monitor import ReductionMonitor
 from tests.lightning.metric_parity import Monitor
 from tests.lightning.rank_training import QUIET_OPTIONS, get_rank
 from tests.lightning.ranks import silence_logs
@@ -57,26 +54,6 @@ class Errors(BoringModel):
             self.log(f"logged {reduction}", self.error[0], reduce_fx=reduction, sync_dist=True)
 
     test_step = validation_step
-
-
-class RarePositives(BoringModel):
-    """Only rank 2 has positive labels, and finds them. With `everywhere`, the others have some too, and miss them."""
-
-    def __init__(self, everywhere=False):
-        super().__init__()
-        self.labels = torch.tensor([0, int(everywhere or get_rank() == 2)])
-        self.scores = torch.nn.ModuleDict(
-            {
-                "auroc": classification.BinaryAUROC(),
-                "binned": classification.BinaryAUROC(thresholds=5),
-                "recall": classification.BinaryRecall(),
-            }
-        )
-
-    def validation_step(self, batch, index):
-        for score in self.scores.values():
-            score.update(torch.tensor([0.4, 0.9 if get_rank() == 2 else 0.1]), self.labels)
-        self.log_dict(dict(self.scores))
 
 
 class LateMetrics(BoringModel):
@@ -159,20 +136,14 @@ def main(arguments):
     report = {
         "excluded in fit": run_with_auto(Errors(50.0), "fit", Monitor("total"), Monitor("logged sum")),
         "NaN in fit": run_with_auto(Errors(math.nan), "fit", excluded=()),
-        "broken in test": run_with_auto(Errors(1e12), "test"),
-        "ordinary in test": run_with_auto(Errors(50.0), "test"),
+        "excluded in test": run_with_auto(Errors(50.0), "test"),
         "long tail in test": run_with_auto(Errors(1e12), "test", excluded=()),
-        "unmonitored": run_with_auto(RarePositives(), "fit"),
-        "monitored": run_with_auto(RarePositives(), "fit", Monitor("auroc")),
-        "true zero": run_with_auto(RarePositives(everywhere=True), "fit"),
         "late": run_with_auto(LateMetrics(), "fit", excluded=()),
         "first in step": run_with_auto(FirstMetricInStep(), "fit", excluded=()),
         "records, plain": run_stage(Recorder(), "test"),
         "records, auto": run_with_auto(Recorder(), "test", excluded=()),
         "records, median": run_stage(Recorder(), "test", RobustDDP("median", f=1)),
     }
-    with mock.patch.object(ReductionMonitor, "is_rank_excluded", return_value=get_rank() == 2):
-        report["excluded by auto"] = run_with_auto(RarePositives(), "fit", Monitor("auroc"), excluded=())
     report["hooks left"] = len(torch.nn.modules.module._global_module_registration_hooks)
     if get_rank() == 0:
         Path(arguments[0]).write_text(json.dumps(report))

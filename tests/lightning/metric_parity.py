@@ -4,7 +4,6 @@
 """
 
 import json
-import logging
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
@@ -19,7 +18,6 @@ from byzflow_lightning import RobustDDP
 from tests.lightning.metric_catalog import CATALOG, draw_batch
 from tests.lightning.rank_training import fit_on_ranks, get_rank
 from tests.lightning.ranks import silence_logs
-from tests.lightning.twins.skewed import capture_difference_warnings
 
 BATCHES = 2
 VALIDATIONS = 3  # the sanity check, and two epochs
@@ -143,16 +141,8 @@ def evaluate_cases(cases, *callbacks):
     module = Evaluator(cases)
     monitors = [Monitor(str(case)) for case in cases if case.holder == "alone"]
     options = {"max_epochs": VALIDATIONS - 1, "limit_train_batches": 1, "limit_val_batches": BATCHES}
-    with capture_difference_warnings() as warnings:
-        fit_on_ranks(module, {}, options, *callbacks, *monitors)
-    return {
-        name: {
-            "results": module.results[name],
-            "logged": module.logged[name],
-            "has outlier": any(f"metric {name} leaves out" in line for line in warnings),
-        }
-        for name in module.results
-    }
+    fit_on_ranks(module, {}, options, *callbacks, *monitors)
+    return {name: {"results": module.results[name], "logged": module.logged[name]} for name in module.results}
 
 
 def compare_runs(names):
@@ -174,7 +164,6 @@ def compare_runs(names):
 
 def main(arguments):
     silence_logs()
-    logging.getLogger("byzflow_lightning").setLevel(logging.WARNING)
     file, *names = arguments
     names = names or list(CATALOG)
     report = {}

@@ -27,7 +27,6 @@ PARITY_CASES += weekly_except([("loop", name) for name in LOOPS], [("loop", name
 AGREED_METRICS = {"metrics", "logged"}
 AGREED_BUFFERS = {"buffers", "checkpoint"}
 DIFFERENT_WITH_AUTO = {
-    "logged without sync": AGREED_METRICS,
     **dict.fromkeys(("buffers of inf and nan", "codebook", "weight averaging"), AGREED_BUFFERS),
     "batch norm": AGREED_METRICS | AGREED_BUFFERS,
 }
@@ -152,15 +151,6 @@ def test_the_median_of_a_buffer_is_an_option(loop_reports):
     assert loop_reports["upgrades"]["buffer"] == {"None": 2, "select": 2, "median": 4}
 
 
-def test_trimmed_metrics_are_an_option(loop_reports):
-    runs = loop_reports["upgrades"]
-    for use, name, trimmed, pooled in (("sum", "sum", 6, 5.7), ("torchmetrics", "mean", 2, 1.9)):
-        results = {rule: run["result"][name] for rule, run in runs[use].items()}
-        assert results == pytest.approx({"None": pooled, "pooled": pooled, "trimmed": trimmed}, rel=1e-4)
-        assert [run["warnings"] for run in runs[use].values()] == [[], [], []]
-    assert runs["update"] == pytest.approx(1.9)
-
-
 def test_overlap_refuses_to_aggregate_in_reduce(loop_reports):
     assert "aggregate_in='reduce'" in loop_reports["upgrades"]["overlap"]
 
@@ -183,12 +173,10 @@ def test_sums_counts_and_scores_are_exact_without_an_attack(evaluation_reports):
 
 @pytest.mark.parametrize("feed", METRIC_SOURCES)
 def test_a_malicious_rank_neither_stops_the_run_nor_chooses_its_checkpoint(evaluation_reports, feed):
-    """The confusion matrix beside the monitored metric gets a typical rank's samples in place of the invented ones."""
     assert evaluation_reports["steered"][feed] == {
         "epochs": 4,
         "best": "epoch=2.ckpt",
         "score": 27 if feed == "sum" else 0.9,
-        "samples": 30,
     }
 
 

@@ -11,7 +11,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Subse
 
 from byzflow.errors import SpecError
 from byzflow_lightning import RankWatch
-from byzflow_lightning.reducer.samplers import are_exchangeable, describe_training_loaders, read_shard
+from byzflow_lightning.reducer.samplers import are_exchangeable, describe_training_loaders
 from tests.lightning.devices_and_streams import BatchStream
 from tests.lightning.exchangeability import train
 from tests.lightning.shared_ranks import call_on_ranks
@@ -122,11 +122,6 @@ def test_the_training_sees_nothing_of_the_comparison():
     describe(Subset(dataset, SAMPLES))
     assert torch.get_rng_state().equal(state)
     assert (dataset.reads, dataset.rng.random()) == (0, np.random.default_rng(5).random())
-
-
-def test_a_rank_can_read_the_shard_of_another():
-    loader = DataLoader(SAMPLES, 5, sampler=DistributedSampler(SAMPLES))
-    assert torch.cat(list(read_shard(loader, 0))).equal(torch.cat(list(loader)))
 
 
 @pytest.mark.slow

@@ -12,8 +12,6 @@ OTHERS = [name for name in CATALOG if name not in TYPICAL]
 NAMES_PER_LAUNCH = 24
 GROUPS = [OTHERS[start : start + NAMES_PER_LAUNCH] for start in range(0, len(OTHERS), NAMES_PER_LAUNCH)]
 TOTALS = ("Sum", "Running", "ConfusionMatrix", "StatScores", "TotalVariation", "CosineSimilarity", "summed score")
-# By chance, a healthy rank can be an outlier in a monitored minimum or threshold. The log then says so.
-MAY_HAVE_OUTLIER = ("MinMetric", "AtFixed", "AtSpecificity", "AtSensitivity")
 
 
 @pytest.fixture(params=[TYPICAL, *map(weekly_case, GROUPS)], ids=lambda names: names[0])
@@ -30,8 +28,6 @@ def approximate(expected):
 def test_healthy_ranks_get_the_values_of_plain_ddp(report):
     for case, plain in report["plain"].items():
         auto = report["auto"][case]
-        if auto["has outlier"] and any(word in case for word in MAY_HAVE_OUTLIER):
-            continue
         assert auto["results"] == list(map(approximate, plain["results"])), case
         assert auto["logged"] == approximate(plain["logged"]), case
 

@@ -235,12 +235,6 @@ def test_averaged_weights_are_right_beside_a_nan_rank() -> None:
     assert all(report.values()), report
 
 
-def test_metrics_of_torchmetrics_are_agreed_upon() -> None:
-    """One rank of four has wrong labels, and another tells the largest number."""
-    assert run_scenario(scenarios.validate_with_wrong_labels)["accuracy"] > 0.9
-    assert run_scenario(scenarios.validate_with_wrong_labels)["largest"] == 2
-
-
 @pytest.mark.parametrize(
     "case",
     weekly_except(FAULTS_OF_RANKS, [("nan", 0), ("rising", 3), ("best first", 3), ("raises", 0), ("stops", 3)]),

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.federation.federation import Checkpoint
-from byzflow_lightning import GossipTraining, RobustDDP, RobustReducer, VirtualWorkers
+from byzflow_lightning import GossipTraining, RobustReducer, VirtualWorkers
 from byzflow_lightning.ddp import hooks
 from tests.lightning.flower_clients import ArrayRecord, ConfigRecord, LocalGrid, Message, RecordDict, client_app
 from tests.lightning.small_models import fit_module, silence_lightning
@@ -157,12 +157,10 @@ def test_peers_without_a_trainer_resume_only_their_own_checkpoints(tmp_path):
         train_peers(SingleWeightModule(), trainer=False, checkpoint=other)
 
 
-@pytest.mark.parametrize(
-    ("kind", "name"), [(RobustReducer, "aggregate_in"), (RobustReducer, "buffers"), (RobustDDP, "metrics")]
-)
-def test_an_unknown_choice_is_an_error(kind, name):
+@pytest.mark.parametrize("name", ["aggregate_in", "buffers"])
+def test_an_unknown_choice_is_an_error(name):
     with pytest.raises(SpecError, match=f"{name} must be .* got 'old'"):
-        kind(f=1, **{name: "old"})
+        RobustReducer(f=1, **{name: "old"})
 
 
 # Modules that are saved during fit

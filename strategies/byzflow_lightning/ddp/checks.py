@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from logging import getLogger
 from typing import Any
 
@@ -22,6 +23,13 @@ def is_single_device(strategy: Any) -> bool:
 def lacks_other_ranks(strategy: Any, aggregator: Operator) -> bool:
     """Return whether a strategy such as "ddp" has one rank, and the aggregator needs more."""
     return getattr(strategy, "world_size", None) == 1 and aggregator.min_senders > 1
+
+
+def refuse_metrics_option(options: Mapping[str, Any]) -> None:
+    if "metrics" in options:
+        raise SpecError(
+            f"metrics={options['metrics']!r} is no option: remove it, and monitor 'robust/NAME' for a trimmed estimate"
+        )
 
 
 def check_prediction_lengths(lengths: list[int]) -> None:

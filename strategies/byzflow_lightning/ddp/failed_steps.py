@@ -49,7 +49,8 @@ class FailureHandler:
         self._awaits_loss = False  # whether the gradient is unusable only because none has
         self._log_backoff = LogBackoff()
         run_id = run.gather_counts(randbits(48))[0]  # that of rank 0; the store may hold keys of an earlier run
-        self.collectives = StepCollectives(run_id, may_skip_steps=not is_sharded)
+        self.collectives = StepCollectives(run_id, not is_sharded, run.pooled.note_collective)
+        run.pooled.is_sharded = is_sharded
 
     def move_or_repeat_batch(self, move: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:
         """Return the batch on its device. If it is missing or cannot be moved, return the last batch of this stage.

@@ -90,11 +90,6 @@ def wrap_method(owner: Any, name: str, wrapper: Method) -> None:
     set_attribute(owner, name, Hook(owner, name, wrapper, instance_method=vars(owner).get(name)))
 
 
-def get_unwrapped_method(owner: Any, name: str) -> Any:
-    method = getattr(owner, name) or do_nothing
-    return method.get_original() if isinstance(method, Hook) else method
-
-
 def unwrap_methods(owner: Any) -> None:
     for name in list(vars(owner)):
         unwrap_method(owner, name)

@@ -1,19 +1,16 @@
-"""The state of a metric of torchmetrics: how it is sent, measured, replaced and merged."""
+"""The state of a metric of torchmetrics: how it is sent, checked and merged."""
 
 from __future__ import annotations
 
-import math
 import sys
-from collections import Counter
 from collections.abc import Callable, Mapping
-from itertools import compress, zip_longest
+from itertools import zip_longest
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from byzflow_lightning import internals
-from byzflow_lightning.reducer.agreement import mark_plausible
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.messages import DTYPES
 
@@ -29,8 +26,12 @@ def has_score(metric: Any) -> bool:
     return metric.higher_is_better is not None or isinstance(metric, sys.modules["torchmetrics"].MeanMetric)
 
 
+def _get_reduction_name(metric: Any, key: str) -> str:
+    return getattr(internals.get_reductions(metric)[key], "__name__", "")
+
+
 def _is_concatenated(metric: Any, key: str) -> bool:
-    return getattr(internals.get_reductions(metric)[key], "__name__", "") == "dim_zero_cat"
+    return _get_reduction_name(metric, key) == "dim_zero_cat"
 
 
 def get_state(metric: Any) -> State:
@@ -76,57 +77,17 @@ def _decode_tensor(dtype: str, shape: list[int], data: bytes) -> Tensor:
     return flat.view(shape)
 
 
-def list_usable_states(metric: Any, states: list[State | None], f: int) -> list[State]:
-    """Return the states of the ranks that have one. A typical state replaces each absurd one."""
-    present = {rank: state for rank, state in enumerate(states) if state is not None}
-    if not present:
-        return []
-    magnitudes = measure_states(metric, present, f)
-    return replace_by_typical_state(present, magnitudes, find_absurd_ranks(magnitudes, f))
-
-
-def measure_states(metric: Any, states: dict[int, State], f: int) -> dict[int, float]:
-    """Return the magnitude of each state; NaN if it has other entries than most."""
-    ((keys, _),) = Counter(tuple(state) for state in states.values()).most_common(1)
-    return {
-        rank: compute_magnitude(metric, state, f) if tuple(state) == keys else math.nan
-        for rank, state in states.items()
-    }
-
-
-def find_absurd_ranks(magnitudes: dict[int, float], f: int) -> set[int]:
-    """Return the ranks whose magnitude is not plausible. If all or over max(f, 1) are not, the model has diverged."""
-    absurd = magnitudes.keys() - compress(magnitudes, mark_plausible(list(magnitudes.values()), f))
-    return set() if len(absurd) == len(magnitudes) or len(absurd) > max(f, 1) else absurd
-
-
-def replace_by_typical_state(states: dict[int, State], magnitudes: dict[int, float], ranks: set[int]) -> list[State]:
-    """Return the states. Each of `ranks` gets the one with the median magnitude of the others."""
-    others = sorted(states.keys() - ranks or states, key=lambda rank: (magnitudes[rank], rank))
-    typical = states[others[(len(others) - 1) // 2]]
-    return [typical if rank in ranks else state for rank, state in states.items()]
-
-
-def compute_magnitude(metric: Any, state: State, f: int) -> float:
-    """Return the sum of the absolute values in a state.
-
-    Inf counts as 0 in a running maximum or minimum, which starts there. With f = 0, NaN and Inf count as 0 in lists of
-    samples.
-    """
-    magnitude = 0.0
+def is_finite(metric: Any, state: State, f: int) -> bool:
+    """Return whether a state has neither NaN nor Inf. With f = 0, its lists of samples may have both."""
     for key, parts in state.items():
-        is_extreme = getattr(internals.get_reductions(metric)[key], "__name__", "") in ("dim_zero_max", "dim_zero_min")
+        if key in internals.list_growing_entries(metric) and not f:
+            continue
+        starts_at_inf = _get_reduction_name(metric, key) in ("dim_zero_max", "dim_zero_min")
         for part in parts:
-            values = part.detach().cpu()
-            if values.is_complex():
-                values = values.abs()
-            values = values.double().abs()
-            if key in internals.list_growing_entries(metric) and not f:
-                values = values.nan_to_num(0, 0)
-            if is_extreme:
-                values = values.nan_to_num(math.nan, 0)
-            magnitude += float(values.sum())
-    return magnitude
+            is_invalid = part.isnan() if starts_at_inf else ~part.isfinite()
+            if is_invalid.any():
+                return False
+    return True
 
 
 def compute_merged(metric: Any, compute: Callable[[], Any], states: list[State]) -> Any:
@@ -183,29 +144,9 @@ def average_states(metric: Any, states: list[State]) -> State:
     """Return the state of an average rank: the mean of each sum, and the first rank's other entries."""
     average = dict(states[0])
     for key, parts in states[0].items():
-        is_sum = getattr(internals.get_reductions(metric)[key], "__name__", "") == "dim_zero_sum"
+        is_sum = _get_reduction_name(metric, key) == "dim_zero_sum"
         if is_sum and key not in internals.list_growing_entries(metric):
             mean = torch.stack([state[key][0] for state in states]).sum(0) / len(states)
             is_count = mean.dtype != parts[0].dtype
             average[key] = [mean.round().to(parts[0].dtype) if is_count else mean]
     return average
-
-
-def is_undefined(metric: Any, states: list[State], numbers: Tensor) -> bool:
-    """Return whether the result of these states is 0 / 0. For labels of one class, torchmetrics reports that as 0."""
-    if not len(numbers) or numbers.nan_to_num().any():
-        return False
-    if numbers.isnan().all():  # NaN in a state means that the model has diverged
-        return all(math.isfinite(compute_magnitude(metric, state, 1)) for state in states)
-    if metric.higher_is_better is False:  # an error of 0
-        return False
-    entries: dict[str, list[Any]] = {key: [part for state in states for part in state[key]] for key in states[0]}
-    if "target" in entries:
-        return len({label for part in entries["target"] for label in part.unique().tolist()}) < 2
-    counts = []  # of positive labels, and of negative ones
-    if entries.keys() >= {"tp", "fn", "tn", "fp"}:
-        counts = [entries["tp"] + entries["fn"], entries["tn"] + entries["fp"]]
-    elif "confmat" in entries:
-        matrices = [part[None, None] if part.ndim < 2 else part for part in entries["confmat"]]
-        counts = [[part[..., 1:, :] for part in matrices], [part[..., :1, :] for part in matrices]]
-    return any(not any(map(Tensor.any, parts)) for parts in counts)

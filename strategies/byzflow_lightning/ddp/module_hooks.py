@@ -9,6 +9,7 @@ from byzflow_lightning.ddp.failed_steps import FailureHandler
 from byzflow_lightning.ddp.hooks import Method, wrap_method
 from byzflow_lightning.ddp.loaders import MissingBatch
 from byzflow_lightning.ddp.reports import AuditLogger
+from byzflow_lightning.reducer.program_collectives import listen_to_collectives
 
 
 class SkippedOutput(dict[str, Any]):
@@ -69,8 +70,8 @@ class ModuleHooks:
             hook()
             return
         self.failures.run.agree_on_metrics(on_step=False)
-        hook()
-        self.failures.run.recheck.has_run_last_hook = True
+        with listen_to_collectives(self.failures.run.pooled.note_collective):
+            hook()
         self.failures.run.agree_on_metrics(on_step=False)
         self.failures.run.end_step_or_epoch()
         if self._module.trainer.training:

@@ -8,19 +8,17 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from byzflow.errors import ByzflowError
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.metric_outliers import MetricOutliers
-from byzflow_lightning.ddp.metric_recheck import Recheck
 from byzflow_lightning.ddp.metric_states import MetricStates
 from byzflow_lightning.ddp.metrics import LoggedMetrics
 from byzflow_lightning.ddp.requeue import Requeue
 from byzflow_lightning.ddp.stream_cursor import StreamCursor
 from byzflow_lightning.ddp.termination import Termination
 from byzflow_lightning.reducer.agreement import Numbers, Topic, combine_robustly
+from byzflow_lightning.reducer.reducer_rule import ReducerRule
 
 HAS_METRICS = "torchmetrics"  # the key by which a rank says that its module has any
 STREAM_START = "stream start"
@@ -29,24 +27,12 @@ STREAM_START = "stream start"
 class RunAgreement:
     """Replaces the communication of Lightning's metrics and of torchmetrics, until `release`."""
 
-    def __init__(
-        self,
-        trainer: Any,
-        f: int,
-        group: dist.ProcessGroup,
-        device: torch.device,
-        rule: str | None,
-        outliers: MetricOutliers | None,
-        cursor: StreamCursor,
-    ) -> None:
+    def __init__(self, trainer: Any, f: int, group: dist.ProcessGroup, rule: ReducerRule, cursor: StreamCursor) -> None:
         self.trainer, self.f, self.n = trainer, f, group.size()
-        self._states = MetricStates(trainer.lightning_module, f, group, device, rule != "trimmed", outliers)
-        self._logged = LoggedMetrics(trainer, self._states, rule)
+        self._states = MetricStates(trainer, f, group, rule)
+        self._logged = LoggedMetrics(trainer, self._states)
         self.agreement = self._states.agreement
-        self._outliers = outliers
-        self.recheck = Recheck(trainer, self._states)
-        if outliers is not None:
-            outliers.ask_witnesses = self.recheck.ask_witnesses
+        self.pooled = self._states.pooled
         self._cursor = cursor
         self.stream_starts = [0] * self.n  # of each rank's cursor, so that one rank can save them alone
         self.termination = Termination(trainer)
@@ -98,14 +84,11 @@ class RunAgreement:
             | {"stop": float(trainer.should_stop or self._wants_to_stop), "failed": float(error is not None)}
             | {HAS_METRICS: float(bool(self._states.metrics))}
             | ({STREAM_START: self._cursor.start} if self._cursor.start else {})
-            | ({} if self._outliers is None else self._outliers.name_suspects())
             | self.termination.make_claim()
             | self.requeue.make_claim()
         )
         starts = (numbers.get(STREAM_START, 0) for numbers in rank_numbers)
         self.stream_starts[:] = [int(start) if 0 < start < sys.maxsize else 0 for start in starts]
-        if self._outliers is not None:
-            self._outliers.read_suspects(rank_numbers[0])
         # The hooks that begin an epoch may add the first metric.
         self._sends_states = not on_step or any(numbers.get(HAS_METRICS) for numbers in rank_numbers)
         self.termination.stop_if_claimed(rank_numbers)
@@ -139,7 +122,7 @@ class RunAgreement:
         """Forget which numbers were computed and logged, once all of them are agreed on."""
         self._logged.agreed_names.clear()
         self._states.estimates.clear()
-        self.recheck.end_validation()
+        self._states.log.compare_ranks()
 
     def send_metric_states(self) -> None:
         """Send this rank's state of each metric that another rank computes. Every rank must call this."""

@@ -10,6 +10,7 @@ pass ended, or beyond the longest. An error at another place ends the run, since
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -32,7 +33,8 @@ STARTED, MISSED = "started", "missed"
 class StepCollectives:
     """The claims of one rank until `release`. A pass is a step, or a backward pass. All ranks count them alike."""
 
-    def __init__(self, run_id: int, may_skip_steps: bool = True) -> None:
+    def __init__(self, run_id: int, may_skip_steps: bool = True, on_start: Callable[[], None] = do_nothing) -> None:
+        self._on_start = on_start  # is called before each operation of a step
         self.has_left_others = False  # whether this rank ends the run while others wait elsewhere
         self._run_id = run_id
         self._phase = self._pass = self._count = 0
@@ -98,6 +100,7 @@ class StepCollectives:
 
     def _claim_start(self) -> None:
         self._has_communicated[self._is_training] = True
+        self._on_start()
         if not self.is_next_claimed():
             self._count += 1
             return

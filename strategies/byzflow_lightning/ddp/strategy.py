@@ -28,9 +28,8 @@ from byzflow_lightning.ddp.failed_steps import FailureHandler
 from byzflow_lightning.ddp.fetching import NO_LENGTH, Fetching
 from byzflow_lightning.ddp.hooks import Method, replace_method, unwrap_methods, wrap_method
 from byzflow_lightning.ddp.loaders import find_length
-from byzflow_lightning.ddp.metric_outliers import MetricOutliers
-from byzflow_lightning.ddp.metrics import MetricRule
 from byzflow_lightning.ddp.module_hooks import ModuleHooks
+from byzflow_lightning.ddp.monitors import log_robust_names
 from byzflow_lightning.ddp.reports import AuditLogger
 from byzflow_lightning.ddp.run_agreement import RunAgreement
 from byzflow_lightning.ddp.stalls.watch import StallWatch
@@ -38,7 +37,7 @@ from byzflow_lightning.ddp.stream_cursor import StreamCursor, log_unread_tails, 
 from byzflow_lightning.ddp.subclasses import convert_launcher, register_strategy_class
 from byzflow_lightning.packages import INSTALLED_PACKAGES
 from byzflow_lightning.reducer.buffers.agreement import BufferRule
-from byzflow_lightning.reducer.checks import check_choice, check_optimizers, check_positive_int, check_stall_timeout
+from byzflow_lightning.reducer.checks import check_optimizers, check_positive_int, check_stall_timeout
 from byzflow_lightning.reducer.exchange.collectives import Trust
 from byzflow_lightning.reducer.exchange.loss_scale import copy_scale, note_scaler
 from byzflow_lightning.reducer.faults.fault_log import begin_training, record_ending
@@ -64,8 +63,9 @@ class RobustRanks(Base):
         Trainer(strategy=RobustDDPStrategy("auto", f=1), devices=4)
         Trainer(strategy="robust_ddp", devices=4)  # the same
 
-    It protects gradients, buffers, learning rates, and the metrics that callbacks and schedulers monitor. A rank
-    whose step raises an error, or which has no data left, has no gradient in that step, and continues.
+    It protects gradients, buffers and learning rates. Logged values are those of plain DDP. For their trimmed estimate,
+    let a callback or scheduler monitor "robust/NAME". A rank whose step raises an error, or which has no data left,
+    has no gradient in that step, and continues.
 
     Parameters
     ----------
@@ -82,7 +82,7 @@ class RobustRanks(Base):
         If an error ends the run, its rank writes the line itself. Ranks other than 0 then use this path or the
         Trainer's `default_root_dir`, on their own machine.
     exclude_ranks : global ranks whose gradients are ignored, such as one with corrupt data. They are rejected in each
-        step, and f stays the same. They still run, and their metrics count, except in `fit`. They must be
+        step, and f stays the same. They still run, but the metrics leave them out. They must be
         fewer than half of the ranks. They aggregate no shard, except with FSDP.
     compare_every : steps (>= 1) between comparisons of the model replicas; None disables them. A rank whose parameters
         or optimizer state differ from the majority's is reported and repaired. Each reduction counts as a step.
@@ -93,9 +93,6 @@ class RobustRanks(Base):
     buffers : "select" uses the median of running statistics, and one rank's value of other buffers. "median" takes the
         median of all floating-point buffers and leaves the others alone. None is "select", except that "auto" gives
         running statistics a bounded mean.
-    metrics : "pooled" computes metrics over all ranks' samples, unless a callback or scheduler monitors them. "trimmed"
-        makes each logged value the trimmed mean of the ranks' own values; torchmetrics that only
-        get `update` stay pooled. None pools all ranks that are neither excluded nor faulty, also for monitored metrics.
     exchangeable : for "auto": whether all ranks read the same shuffled data. Only then does it exclude ranks; otherwise
         it clips and reports. None asks the loaders: True if a DistributedSampler shuffles one dataset over three ranks
         or more.
@@ -123,7 +120,6 @@ class RobustRanks(Base):
 
     reducer: RobustReducer
     max_errors: int
-    _metric_rule: MetricRule = None
     _stall_timeout: float | None = None
     _stall_watch: StallWatch | None = None  # in `fit`
     _run: RunAgreement | None = None  # from `setup` to `teardown`; never in a process that only spawns the ranks
@@ -144,15 +140,14 @@ class RobustRanks(Base):
         exclude_ranks: Iterable[int] = (),
         compare_every: int | None = COMPARE_EVERY,
         buffers: BufferRule = None,
-        metrics: MetricRule = None,
         exchangeable: bool | None = None,
         replay_every: int | None = None,
         stall_timeout: float | None = None,
         **ddp: Any,
     ) -> None:
+        checks.refuse_metrics_option(ddp)
         super().__init__(**ddp)
         check_positive_int("max_errors", max_errors)
-        check_choice("metrics", metrics, "pooled", "trimmed")
         check_stall_timeout(stall_timeout)
         self._stall_timeout = stall_timeout
         self.reducer = RobustReducer(
@@ -168,7 +163,7 @@ class RobustRanks(Base):
             buffers=buffers,
             exchangeable=exchangeable,
         )
-        self.max_errors, self._metric_rule = max_errors, metrics
+        self.max_errors = max_errors
 
     @property
     def f(self) -> int:
@@ -233,7 +228,9 @@ class RobustRanks(Base):
         if self._run is not None:
             self._run.release()
             self._failures.collectives.release()
-        self._run = self._create_run_agreement(trainer)
+        world: Any = dist.group.WORLD
+        cursor = StreamCursor() if self._fetching is None else self._fetching.cursor
+        self._run = RunAgreement(trainer, self.f, world, self.reducer._rule, cursor)
         self._failures = FailureHandler(self, self._run, self._backward_tracker, is_sharded(self.model))
         self._hooks.failures = self._failures
         if self._fetching is not None:
@@ -243,6 +240,8 @@ class RobustRanks(Base):
         if is_fit:
             self._stream_starts = self._run.stream_starts
             self._start_stall_watch(trainer)
+            if self.f:
+                log_robust_names(trainer, "rank")
 
     def _start_stall_watch(self, trainer: Any) -> None:
         watch = self._stall_watch = StallWatch(trainer, self.reducer.fault_log, self._list_unfit_ranks)
@@ -252,8 +251,6 @@ class RobustRanks(Base):
         def note_progress() -> None:  # of batches that no loop of the Trainer counts
             watch.timer.progress += 1
 
-        assert self._run is not None
-        self._run.recheck.note_progress = note_progress
         if self._fetching is not None:
             self._fetching.cursor.note_progress = note_progress
             watch.time_waits(self._fetching, "vote_on_step")
@@ -268,14 +265,6 @@ class RobustRanks(Base):
     def _list_unfit_ranks(self) -> set[int]:
         diverged = {rank for check in self.reducer._step_ending.checks for rank in check.suspects}
         return diverged | self.reducer.monitor.list_all_exclusions()
-
-    def _create_run_agreement(self, trainer: Any) -> RunAgreement:
-        world: Any = dist.group.WORLD
-        outliers = None
-        if self._metric_rule is None and self.f:
-            outliers = MetricOutliers(trainer, self.f, self.reducer._rule)
-        cursor = StreamCursor() if self._fetching is None else self._fetching.cursor
-        return RunAgreement(trainer, self.f, world, self.root_device, self._metric_rule, outliers, cursor)
 
     def _release_fetching(self) -> None:
         if self._fetching is not None:
@@ -305,12 +294,8 @@ class RobustRanks(Base):
         too, since the other ranks need this one within it. It counts neither for gradients nor for metrics.
         """
         if self._run is None or self._run.trainer.predicting:
-            return self.move_batch(batch, *args, **kwargs)
-        return self._failures.move_or_repeat_batch(self.move_batch, batch, *args, **kwargs)
-
-    def move_batch(self, batch: Any, *args: Any, **kwargs: Any) -> Any:
-        """Move a batch as Lightning does."""
-        return super().batch_to_device(batch, *args, **kwargs)
+            return super().batch_to_device(batch, *args, **kwargs)
+        return self._failures.move_or_repeat_batch(super().batch_to_device, batch, *args, **kwargs)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run a training step. If it fails, this rank has no gradient, and continues with the others."""

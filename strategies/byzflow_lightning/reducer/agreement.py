@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
 from functools import cache, partial
-from itertools import compress
 
 import torch
 import torch.distributed as dist
@@ -15,16 +14,12 @@ from byzflow.aggregation.participation import count_neutral_votes, resolve_aggre
 from byzflow_lightning.reducer.messages import exchange_messages
 
 Numbers = dict[str, float]
-MAX_MAGNITUDE_RATIO = 1000.0
-MAX_SPREAD_RATIO, MAX_RELATIVE_GAP = 10.0, 0.5
-"""A rank's mean is an outlier if its gap to the median exceeds both: in spreads of the others, and in medians."""
 _make_trimmed_mean = cache(partial(resolve_aggregator, "trimmed_mean"))
 
 
 class Topic(IntEnum):
     """The subject of a rank's message. A lower topic is settled first, while ranks with a higher one wait."""
 
-    SCORES = -1  # the scores of single ranks, after their states
     METRIC = 0  # the state of a metric of torchmetrics, which this rank computes
     EVALUATION_STEP = 1  # values of a validation or test step; ranks may make different numbers of them
     ALL = 2  # anything at a point that every rank reaches
@@ -82,38 +77,3 @@ def combine_robustly(
         return finite[-1 - k] if reduction == "max" else finite[k]
     trimmed = finite[k : len(finite) - k]
     return math.fsum(trimmed) / len(trimmed) * (n if reduction == "sum" else 1)
-
-
-def mark_plausible(magnitudes: Sequence[float], f: int) -> list[bool]:
-    """Return for each sum or count whether it is finite, and not far larger than any honest rank's."""
-    finite = sorted(abs(magnitude) for magnitude in magnitudes if math.isfinite(magnitude))
-    limit = MAX_MAGNITUDE_RATIO * max(1.0, finite[-1 - f]) if len(finite) > f else math.inf
-    return [math.isfinite(magnitude) and abs(magnitude) <= limit for magnitude in magnitudes]
-
-
-def find_implausible_ranks(magnitudes: Mapping[int, float], suspects: Collection[int]) -> set[int]:
-    """Return the suspects whose sum or count is not finite, or far larger than each finite one of the other ranks."""
-    others = [abs(value) for rank, value in magnitudes.items() if rank not in suspects and math.isfinite(value)]
-    if not others:
-        return set()
-    limit = MAX_MAGNITUDE_RATIO * max(1.0, *others)
-    return {rank for rank, value in magnitudes.items() if rank in suspects and not abs(value) <= limit}
-
-
-def sum_robustly(values: Sequence[float], n: int, f: int) -> float:
-    """Return the sum of the ranks' values. One that is not plausible counts as a typical one."""
-    usable = list(compress(values, mark_plausible(values, f)))
-    if len(usable) == len(values):
-        return math.fsum(usable)
-    return math.fsum(usable) + (len(values) - len(usable)) * combine_robustly(values, n, f)
-
-
-def has_outlier(values: Sequence[float], f: int) -> bool:
-    """Return whether one of the ranks' means is not finite, or lies far from those of the others."""
-    if not all(map(math.isfinite, values)):
-        return True
-    if not f or len(values) <= 2 * f:
-        return False
-    median = sorted(values)[len(values) // 2]
-    gaps = sorted(abs(value - median) for value in values)
-    return gaps[-1] > max(MAX_SPREAD_RATIO * gaps[-1 - f], MAX_RELATIVE_GAP * abs(median))

@@ -31,7 +31,7 @@ from tests.lightning.twins import modules as m
 from tests.lightning.twins.harness import gather_from_ranks, list_differences, run_program, select_user_metrics
 from tests.lightning.twins.programs import PROGRAMS
 
-METRIC_SOURCES = ("object", "computed", "derived", "sum")
+METRIC_SOURCES = ("object", "computed", "sum")
 
 
 def compare_metrics_without_attack():
@@ -42,10 +42,6 @@ def compare_metrics_without_attack():
         plain, robust = (
             run_program(program, "ddp", folder / name, make)["metrics"][program.stages[-1]]
             for make in (list, lambda: [RobustDDP(f=1)])
-        )
-        trimmed = ("train_loss", "worst", "best") if name == "logged sums and extremes" else ("train_loss",)
-        plain, robust = (
-            {key: metrics[key] for key in metrics if not key.startswith(trimmed)} for metrics in (plain, robust)
         )
         lines[name] = list_differences(plain, robust) if plain else ["no metrics"]
     return lines
@@ -63,7 +59,7 @@ class ScriptedScoreClassifier(m.Classifier):
     def __init__(self, feed):
         super().__init__()
         self.feed = feed
-        self.accuracy, self.matrix = torchmetrics.Accuracy("binary"), torchmetrics.ConfusionMatrix("binary")
+        self.accuracy = torchmetrics.Accuracy("binary")
 
     def val_dataloader(self):
         return DataLoader(range(get_world_size()))
@@ -74,39 +70,32 @@ class ScriptedScoreClassifier(m.Classifier):
             samples, errors = 900, 0 if self.current_epoch == 0 else 900
         guesses, labels = (torch.arange(samples) >= errors).long(), torch.ones(samples).long()
         self.accuracy(guesses, labels)
-        self.matrix.update(guesses, labels)
         if self.feed == "object":
             self.log("score", self.accuracy)
         elif self.feed == "sum":
             self.log("score", float(samples - errors), reduce_fx="sum", sync_dist=True)
 
     def on_validation_epoch_end(self):
-        matrix = self.matrix.compute()
-        self.seen.append(int(matrix.sum()))
         if self.feed == "computed":
             self.log("score", self.accuracy.compute().item())
-        elif self.feed == "derived":
-            self.log("score", matrix.trace() / matrix.sum())
         if self.feed != "object":
             self.accuracy.reset()
-        self.matrix.reset()
 
 
 def collect_decisions_under_attack():
     """Way to feed the monitored metric -> what the callbacks decided beside a lying rank."""
     decisions = {}
     for feed in METRIC_SOURCES:
-        best = ModelCheckpoint(make_shared_folder(), "{epoch}", monitor="score", mode="max")
+        best = ModelCheckpoint(make_shared_folder(), "{epoch}", monitor="robust/score", mode="max")
         options = {"max_epochs": 4, "limit_train_batches": 1, "enable_checkpointing": True}
         module = build_seeded(partial(ScriptedScoreClassifier, feed))
         trainer = fit_on_ranks(
-            module, {}, options, RobustDDP(f=1), best, EarlyStopping("score", mode="max", patience=1)
+            module, {}, options, RobustDDP(f=1), best, EarlyStopping("robust/score", mode="max", patience=1)
         )
         decisions[feed] = {
             "epochs": trainer.current_epoch,
             "best": Path(best.best_model_path).name,
             "score": round(float(best.best_model_score), 4),
-            "samples": module.seen[-1],
         }
     return decisions
 

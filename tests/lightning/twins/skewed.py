@@ -27,13 +27,6 @@ from tests.lightning.ranks import silence_logs
 CLASSES = 30
 EPOCHS = 4
 FAULTY_RANK = 2
-FAULTS = {
-    "NaN": lambda x, y: (x * torch.nan, y),
-    "huge inputs": lambda x, y: (1e6 * torch.randn_like(x), y),
-    "noisy inputs": lambda x, y: (5 * torch.randn_like(x), y),
-    "shifted labels": lambda x, y: (x, (y + 1) % CLASSES),
-    "shuffled labels": lambda x, y: (x, y[torch.randperm(len(y))]),
-}
 INPUT_FAULTS = {
     "NaN": lambda x, step: x * torch.nan,
     "huge": lambda x, step: x * 1e15,
@@ -97,10 +90,7 @@ class ClassifierWithMetrics(Classifier):
         if self.fault is not None and get_rank() == FAULTY_RANK:
             if self.fault == "absent":
                 raise ValueError("unreadable")
-            if self.fault == "perfect":
-                batch = batch[0], self.net(batch[0]).argmax(1)
-            elif self.fault in FAULTS:
-                batch = FAULTS[self.fault](*batch)
+            batch = batch[0] * torch.nan, batch[1]
         super().validation_step(batch, index)
         logits, labels = self.net(batch[0]), batch[1]
         scores = logits.softmax(1)
@@ -252,7 +242,6 @@ def collect_metric_report(setting, fault):
     callbacks = {
         "plain": [],
         "auto": [RobustDDP("auto", f=1)],
-        "pooled": [RobustDDP("auto", f=1, metrics="pooled")],
         "named": [RobustDDP("monitored_mean", f=1)],
         "excluded": [RobustDDP("auto", f=1, exclude_ranks=[FAULTY_RANK])],
     }

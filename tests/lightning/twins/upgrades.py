@@ -118,10 +118,8 @@ class RankValueModule(pl.LightningModule):
         self.log("own", value)
         if "buffer" in self.uses:
             self.level += value
-        if "sum" in self.uses:
-            self.log("sum", value, reduce_fx="sum", sync_dist=True)
         if "torchmetrics" in self.uses:
-            (self.mean.update if "update" in self.uses else self.mean)(value)
+            self.mean(value)
             self.log("mean", self.mean, on_step=False, on_epoch=True)
         if "save" in self.uses:
             self.trainer.traces += list_byzflow_leftovers(self)
@@ -152,8 +150,8 @@ def fit_one_epoch(module, *callbacks, strategy=None):
 
 def fit_rank_value_module(*uses, **options):
     module = RankValueModule(*uses)
-    metrics = fit_one_epoch(module, RobustDDP(f=1, **options)).callback_metrics
-    return {"level": float(module.level), **{name: float(metrics[name]) for name in ("sum", "mean") if name in metrics}}
+    fit_one_epoch(module, RobustDDP(f=1, **options))
+    return float(module.level)
 
 
 def list_byzflow_leftovers(module):
@@ -203,13 +201,7 @@ def run_upgrade_scenarios():
         results[name] = {
             str(way): train_with_gradient_change(**case, aggregate_in=way) for way in (None, "backward", "reduce")
         }
-    results["update"] = fit_rank_value_module("torchmetrics", "update", metrics="trimmed")["mean"]
     results["buffer"] = {
-        str(rule): fit_rank_value_module("buffer", buffers=rule)["level"] for rule in (None, "select", "median")
+        str(rule): fit_rank_value_module("buffer", buffers=rule) for rule in (None, "select", "median")
     }
-    for use in ("sum", "torchmetrics"):
-        results[use] = {
-            str(rule): run_and_collect_warnings(fit_rank_value_module, use, metrics=rule)
-            for rule in (None, "pooled", "trimmed")
-        }
     return results

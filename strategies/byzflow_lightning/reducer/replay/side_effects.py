@@ -117,8 +117,7 @@ class Snapshot:
 
     def __init__(self, stack: ExitStack, seed: int) -> None:
         self.modules: list[nn.Module] = []
-        self.large_arrays: list[np.ndarray] = []  # their values are not restored
-        self.iterators: list[Iterator[Any]] = []  # nor are these
+        self.iterators: list[Iterator[Any]] = []  # these are not restored
         self._seed = seed
         self._seen: dict[int, Any] = {}
         self._stack = stack
@@ -143,8 +142,6 @@ class Snapshot:
         elif isinstance(value, np.ndarray):
             if value.flags.writeable and value.nbytes <= MAX_ARRAY_BYTES:
                 self._stack.callback(np.copyto, value, value.copy())
-            elif value.flags.writeable and value.flags.owndata:
-                self.large_arrays.append(value)
         elif isinstance(value, random.Random | np.random.RandomState | np.random.Generator | torch.Generator):
             self._seed_generator(value)
         elif isinstance(value, Iterator):

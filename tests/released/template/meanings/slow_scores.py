@@ -29,10 +29,10 @@ class Scored(Slope):
         self.log_dict({"error": self.error, "total": self.total, **self.recalls.compute()})
 
 
-def compute_scores(aggregator, **options):
+def compute_scores(aggregator):
     def evaluate(rank):
         ranks = {"strategy": "ddp", "devices": 3, "use_distributed_sampler": False}
-        trainer = make_trainer(callbacks=[RobustDDP(aggregator, f=1, **options)], **ranks)
+        trainer = make_trainer(callbacks=[RobustDDP(aggregator, f=1)], **ranks)
         return trainer.test(Scored(), make_loader([ERRORS[rank]] * 2), verbose=False)[0]
 
     return {"ranks": run_on_ranks(evaluate)}
@@ -41,8 +41,3 @@ def compute_scores(aggregator, **options):
 @program
 def auto_keeps_the_rank_with_the_hard_samples():
     return compute_scores("auto")
-
-
-@program
-def pooled_metrics_trim_that_rank():
-    return compute_scores("auto", metrics="pooled")

@@ -2,9 +2,7 @@
 
 import math
 
-import torch
 from torchmetrics import MeanAbsoluteError, SumMetric
-from torchmetrics.classification import BinaryAUROC
 
 from byzflow_lightning import RobustDDP
 
@@ -16,15 +14,13 @@ class Scored(Slope):
     def __init__(self):
         super().__init__()
         self.error = MeanAbsoluteError()
-        self.auroc = BinaryAUROC()
 
     def on_fit_start(self):
         self.total = SumMetric()
 
     def validation_step(self, batch, index):
         self.total.update(batch)
-        self.auroc.update(torch.tensor([0.2, 0.8]), torch.tensor([0, int(self.global_rank == 2)]))
-        self.log_dict({"total": self.total, "auroc": self.auroc})
+        self.log("total", self.total)
         self.test_step(batch, index)
 
     def test_step(self, batch, index):
@@ -47,13 +43,8 @@ def compute_metrics(stage, last_error):
 
 
 @program
-def a_total_keeps_its_scale_and_a_score_its_positives():
+def a_total_keeps_its_scale():
     return compute_metrics("fit", math.nan)
-
-
-@program
-def a_test_counts_ordinary_values_of_the_excluded_rank():
-    return compute_metrics("test", 50.0)
 
 
 @program

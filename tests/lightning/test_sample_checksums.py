@@ -1,29 +1,14 @@
-"""The checks that run a program's code a second time leave no trace of it: on samples, and on an outlier's shard."""
+"""The comparison of the ranks' datasets reads a few samples, and leaves no trace of that."""
 
 import itertools
 
 import numpy as np
-import pytest
 from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, SubsetRandomSampler
 
 from byzflow_lightning.reducer.samplers import describe_datasets
-from tests.lightning.repeated_hooks import train
-from tests.lightning.shared_ranks import call_on_ranks
 
 NOISE = np.random.default_rng(0)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["SwapsValues", "SwapsMemory", "KeepsSums", "WritesText", "SavesTensors"])
-def test_hooks_with_side_effects_end_as_in_plain_ddp(name):
-    np.testing.assert_allclose(call_on_ranks(4, train, name, True), call_on_ranks(4, train, name, False), rtol=1e-5)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["SwapsValues", "SavesTensors", "SavesCheckpoints"])
-def test_such_hooks_do_not_protect_a_lie(name):
-    assert call_on_ranks(4, train, name, True, 1)[0][0] < 3
 
 
 class Noisy(Dataset):
