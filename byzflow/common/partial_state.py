@@ -12,6 +12,8 @@ from byzflow.common.name_lists import join_names
 from byzflow.errors import ModelError
 
 MAX_NAMES = 3
+FROZEN_KEY = "byzflow-frozen"
+"""The key of the frozen parameters' checksums, in a client's reply and in a checkpoint's metadata. Spaces part them."""
 
 
 def list_trainable_names(module: nn.Module) -> list[str]:

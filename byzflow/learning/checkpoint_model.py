@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from byzflow.aggregation.state import SEPARATOR
-from byzflow.common.partial_state import check_trainable_arrays, load_arrays
+from byzflow.aggregation.state import SEPARATOR, hash_tensors
+from byzflow.common.module_arrays import locate_array, strip_wrappers
+from byzflow.common.name_lists import join_names
+from byzflow.common.partial_state import MAX_NAMES, check_trainable_arrays, load_arrays
 from byzflow.common.state_tree import decode_state_tree
 from byzflow.errors import ModelError
 from byzflow.learning.model_vector import describe_arrays
 
 BUFFER_PREFIX = "buffer/"
+HASH_DIGITS = 8  # a checksum has that many for an array's name, dtype and shape, and as many for its values
+# A few numbers can be guessed from their checksum, such as a class weight that reveals a site's number of cases.
+MIN_REPORTED_NUMBERS = 1000
 
 
 def is_checkpoint(arrays: Mapping[str, Tensor], metadata: Mapping[str, str]) -> bool:
@@ -27,11 +32,48 @@ def read_named_arrays(saved: Mapping[str, Any]) -> dict[str, Tensor]:
     return {name: torch.as_tensor(values, device="cpu").clone() for name, values in saved.get("model", {}).items()}
 
 
-def load_named_arrays(arrays: Mapping[str, Tensor], module: nn.Module) -> None:
-    """Load a whole model, or its trained part. Raises ModelError or RuntimeError if the module is another one."""
+def load_named_arrays(arrays: Mapping[str, Tensor], module: nn.Module, frozen: Collection[str] = ()) -> None:
+    """Load a whole model, or its trained part. Raises ModelError or RuntimeError if the module is another one.
+
+    `frozen` are the checksums of the other parameters, as the sites had them.
+    """
     arrays = _name_listed_arrays(arrays, module)
     load_arrays(module, arrays)
     check_trainable_arrays(module, arrays)
+    if frozen:
+        _compare_frozen_parameters(list_unsent_arrays(dict(module.named_parameters()), arrays), frozen)
+
+
+def _compare_frozen_parameters(parameters: Mapping[str, Tensor], frozen: Collection[str]) -> None:
+    """Raise ModelError if a parameter has other values than the one with its name, dtype and shape."""
+    expected = {text[:HASH_DIGITS]: text for text in frozen}
+    checksums = compute_checksums(select_large_parameters(parameters))
+    if names := [name for name, text in checksums.items() if expected.get(text[:HASH_DIGITS], text) != text]:
+        raise ModelError(
+            f"the sites trained with other values of the frozen {join_names(names, MAX_NAMES)}: build the module from "
+            "their pretrained weights. To skip this check, load load_model(file).module.state_dict() yourself"
+        )
+
+
+def list_unsent_arrays(arrays: Mapping[str, Tensor], sent: Collection[str]) -> dict[str, Tensor]:
+    """Return the plain arrays of floats that have none of these names, by their names without wrappers."""
+    sent_names = set(map(strip_wrappers, sent))
+    plain = {strip_wrappers(name): array for name, array in arrays.items() if locate_array(array)}
+    return {name: array for name, array in plain.items() if name not in sent_names and array.is_floating_point()}
+
+
+def select_large_parameters(arrays: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the arrays whose checksums may leave a site. Buffers often hold statistics of its data."""
+    parameters = {name: array for name, array in arrays.items() if isinstance(array, nn.Parameter)}
+    return {name: array for name, array in parameters.items() if array.numel() >= MIN_REPORTED_NUMBERS}
+
+
+def compute_checksums(arrays: Mapping[str, Tensor]) -> dict[str, str]:
+    checksums = {}
+    for name, array in arrays.items():
+        form = hash_tensors({}, f"{name} {array.dtype} {tuple(array.shape)}")
+        checksums[name] = form[:HASH_DIGITS] + hash_tensors({name: array})[:HASH_DIGITS]
+    return checksums
 
 
 def _name_listed_arrays(arrays: Mapping[str, Tensor], module: nn.Module) -> Mapping[str, Tensor]:

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from byzflow.aggregation.state import as_checkpoint_error, read_state_file
 from byzflow.common import formats
+from byzflow.common.partial_state import FROZEN_KEY
 from byzflow.errors import CheckpointError, DataError, ModelError, NewerFormat, format_error
 from byzflow.learning.checkpoint_model import (
     is_checkpoint,
@@ -213,8 +214,8 @@ def load_model(
     lacks. Without it, a Flower run gives only `module.state_dict()`. `predict` needs a run from a config.
     `device` is where the model computes, as in a `Learner`. By default that is the CPU, or the device of `module`.
 
-    Raises ModelError if the file holds no model, or needs a module, and SpecError if the device is not there.
-    Raises NewerFormat if only a later byzflow reads the file.
+    Raises ModelError if the file holds no model, or needs a module, or if the sites of `client_app` had other frozen
+    parameters. Raises SpecError if the device is not there, and NewerFormat if only a later byzflow reads the file.
     """
     if isinstance(module, type):
         raise ModelError(f"module is the class {module.__name__}: pass an instance of it")
@@ -238,7 +239,7 @@ def load_model(
         elif description is not None:
             module.load_state_dict(arrays)
         else:
-            load_named_arrays(arrays, module)
+            load_named_arrays(arrays, module, metadata.get(FROZEN_KEY, "").split())
     except (ModelError, RuntimeError) as error:
         raise ModelError(f"{path} does not fit the model: {' '.join(str(error).split()):.300}") from None
     model = TrainedModel(move_module(module, device), description)

@@ -12,7 +12,15 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader
 
 from byzflow.learning.randomness import randomize_global_rngs
-from tests.lightning.flower_clients import ArrayRecord, ConfigRecord, LocalGrid, Message, RecordDict, client_app
+from tests.lightning.flower_clients import (
+    ArrayRecord,
+    ConfigRecord,
+    LocalGrid,
+    Message,
+    RecordDict,
+    client_app,
+    send_arrays,
+)
 
 MU = 0.8
 
@@ -83,6 +91,94 @@ def test_a_server_repeats_the_noise_only_with_a_given_seed(seeds_itself):
     assert torch.ne(*draw_twice()).all()
     assert torch.equal(*draw_twice(seed=0))
     assert torch.equal(torch.get_rng_state(), state)
+
+
+def set_public_seed(*_):
+    torch.manual_seed(0)
+    np.random.seed(0)
+
+
+class Drawn(Quadratic):
+    """Reports the sum of the samples that it got. `hook` sets a seed."""
+
+    def __init__(self, hook=None):
+        super().__init__()
+        if hook is not None:
+            setattr(self, hook, set_public_seed)
+
+    def training_step(self, batch, index):
+        self.log("drawn", batch.sum())
+        return super().training_step(batch, index)
+
+    def validation_step(self, batch, index):
+        self.log("drawn", torch.randn(()))
+
+
+class Split(pl.LightningDataModule):
+    def __init__(self, data, **options):
+        super().__init__()
+        self.data, self.options = data, options
+
+    def train_dataloader(self):
+        set_public_seed()
+        self.part = torch.utils.data.random_split(self.data, [0.75, 0.25])[0]
+        return DataLoader(self.part, 8, shuffle=True, **self.options)
+
+    def val_dataloader(self):
+        set_public_seed()
+        return DataLoader(torch.ones(1))
+
+
+class Noise(list):
+    def __getitem__(self, index):
+        return np.random.randn()
+
+
+def draw_in_two_rounds(make_module, make_data, kind="train", **trainer):
+    app = client_app(module=lambda _: make_module(), datamodule=lambda _: make_data(), trainer=trainer)
+    return [send_arrays(app, Quadratic().state_dict(), kind).content["metrics"]["drawn"] for _ in range(2)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("data", "options"),
+    [(torch.rand(64), {}), (Noise(range(64)), {"worker_init_fn": set_public_seed, "persistent_workers": True})],
+    ids=["order", "noise"],
+)
+def test_workers_draw_other_numbers_in_each_round_from_the_same_split(data, options):
+    sites = [Split(data, num_workers=1, **options) for _ in range(2)]
+    first, second = draw_in_two_rounds(Drawn, sites.copy().pop, max_steps=1)
+    assert first != second
+    assert sites[0].part.indices == sites[1].part.indices
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("hook", "data", "trainer"),
+    [
+        ("on_train_epoch_start", torch.rand(64), {"max_steps": 1}),
+        ("on_validation_start", Noise(range(64)), {"max_steps": 4, "val_check_interval": 1}),
+        (None, torch.rand(640), {"max_steps": 61, "reload_dataloaders_every_n_epochs": 1, "limit_val_batches": 0}),
+    ],
+    ids=["epoch", "validation", "reload"],
+)
+def test_a_later_seed_does_not_reach_the_training(hook, data, trainer):
+    first, second = draw_in_two_rounds(lambda: Drawn(hook), lambda: Split(data), **trainer)
+    assert first != second
+
+
+@pytest.mark.medium
+def test_a_loaders_own_generator_does_not_repeat_the_order():
+    data = torch.rand(64)
+    first, second = draw_in_two_rounds(Drawn, lambda: Split(data, generator=torch.Generator()), max_steps=1)
+    assert first != second
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("hook", "repeats"), [(None, False), ("on_validation_start", True)])
+def test_an_evaluation_repeats_only_with_a_seed_of_its_own(hook, repeats):
+    first, second = draw_in_two_rounds(lambda: Drawn(hook), lambda: Split([]), "evaluate")
+    assert (first == second) == repeats
 
 
 def test_no_seed_of_torch_gives_the_private_numbers():

@@ -7,8 +7,10 @@ import lightning.pytorch as pl
 import pytest
 import torch
 from lightning.pytorch.callbacks import ModelPruning
+from lightning.pytorch.plugins.precision import MixedPrecision
 from torch import nn
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import cross_entropy, linear
+from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, TensorDataset
 
 from byzflow.errors import FederationError, ModelError
@@ -112,9 +114,24 @@ class RandomBuffer(FineTuned):
         self.register_buffer("projection", torch.randn(8, 8))
 
 
-class RandomWithStrictLoss(RandomBackbone):
+class WithSpare(FineTuned):
+    """A hook builds a random frozen layer. `use` gives the features from those of the backbone."""
+
+    def __init__(self, hook="setup", use=lambda spare, x: x, penalize=lambda parameters: 0):
+        super().__init__()
+        self.hook, self.use, self.penalize = hook, use, penalize
+
+    def setup(self, stage):
+        if self.hook == "setup":
+            self.spare = nn.Linear(8, 8).requires_grad_(False)
+
+    def configure_model(self):
+        if self.hook == "configure_model":
+            self.spare = nn.Linear(8, 8).requires_grad_(False)
+
     def training_step(self, batch, index):
-        return nn.BCELoss()(self.head(self.backbone(batch[0]))[:, 0].sigmoid(), batch[1].float())
+        scores = self.head(self.use(self.spare, self.backbone(batch[0])))
+        return cross_entropy(scores, batch[1]) + 1e-3 * self.penalize(list(self.parameters()))
 
 
 class RandomButUnused(FineTuned):
@@ -187,7 +204,7 @@ def test_a_missing_trainable_array_is_an_error(module, kind, missing):
     ("module", "options", "name"),
     [
         (RandomBackbone, {}, "backbone.0.bias, backbone.0.weight"),
-        (RandomWithStrictLoss, {"seed": 0}, "backbone.0.bias, backbone.0.weight"),
+        (RandomBackbone, {"seed": 0}, "backbone.0.bias, backbone.0.weight"),
         (RandomBuffer, {"trainer": {"precision": "bf16-true"}}, "projection"),
     ],
 )
@@ -205,6 +222,75 @@ def test_only_the_first_training_with_unsent_arrays_builds_two_modules(names, co
     for _ in range(2):
         read_reply_weights(send_arrays(grid, make_arrays(names)))
     assert module.call_count == count
+
+
+def write_into_view(spare, x):
+    features = torch.zeros(len(x), 8)
+    features[:, :4].copy_(spare(x)[:, :4])
+    return features
+
+
+USES = {
+    "call": lambda spare, x: spare(x),
+    "linear": lambda spare, x: linear(x, spare.weight),
+    "no_grad": torch.no_grad()(lambda spare, x: x @ spare.weight.data.T),
+    "lookup": lambda spare, x: spare.weight[x.argmax(1)],
+    "scale": lambda spare, x: x / spare.weight.norm(),
+    "view": write_into_view,
+    "numpy": lambda spare, x: torch.from_numpy(x.numpy() @ spare.weight.numpy()),
+}
+PENALTIES = {
+    "squares": lambda parameters: sum((p * p).sum() for p in parameters),
+    "norms": lambda parameters: torch.stack([p.norm() for p in parameters]).sum(),
+    "vector": lambda parameters: parameters_to_vector(parameters).norm(),
+}
+
+
+@pytest.mark.parametrize(("hook", "use"), [("configure_model", "call"), *(("setup", use) for use in USES)])
+def test_a_random_layer_of_a_hook_is_refused_however_it_is_read(hook, use):
+    grid = LocalGrid({1: make_app(lambda: WithSpare(hook, USES[use]))})
+    for _ in range(2):
+        assert "spare.weight anew" in send_arrays(grid, make_arrays(HEAD + STATISTICS)).error.reason
+
+
+def test_a_random_layer_is_refused_without_lightnings_backward():
+    class Manual(WithSpare):
+        automatic_optimization = False
+
+        def training_step(self, batch, index):
+            super().training_step(batch, index).backward()
+
+    assert (
+        "spare.weight anew" in send_arrays(make_app(lambda: Manual(use=USES["call"])), make_arrays(HEAD)).error.reason
+    )
+
+
+@pytest.mark.parametrize("penalty", PENALTIES)
+def test_a_penalty_or_a_dtype_is_no_use_of_a_random_layer(penalty):
+    app = make_app(lambda: WithSpare(use=lambda spare, x: x.to(spare.weight), penalize=PENALTIES[penalty]))
+    assert list(read_reply_weights(send_arrays(app, make_arrays(HEAD)))) == HEAD
+
+
+def test_an_overflow_is_not_blamed_on_an_unused_layer():
+    plugin = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=2.0**100))
+    head = make_arrays(HEAD)
+    reply = send_arrays(make_app(RandomButUnused, trainer={"plugins": [plugin]}), head)
+    torch.testing.assert_close(read_reply_weights(reply), head)  # the scaler has skipped each step
+
+
+def test_a_layer_that_follows_the_seed_of_the_datamodule_is_not_random():
+    class SeededSite(Site):
+        def setup(self, stage):
+            torch.manual_seed(0)
+
+    app = client_app(module=lambda _: WithSpare(use=USES["call"]), datamodule=lambda _: SeededSite())
+    assert not send_arrays(app, make_arrays(HEAD)).has_error()
+
+
+def test_the_check_changes_no_seeded_training():
+    grid = LocalGrid({1: make_app(lambda: WithSpare(use=lambda _, x: x + torch.randn_like(x)), seed=0)})
+    checked, unchecked = (read_reply_weights(send_arrays(grid, make_arrays(HEAD))) for _ in range(2))
+    torch.testing.assert_close(checked, unchecked, rtol=0, atol=0)
 
 
 def make_module_of_round(_, config):

@@ -10,16 +10,18 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import chain
 from logging import getLogger
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from numpy.typing import NDArray
 
 import byzflow
 from byzflow.aggregation.participation import find_common_rejection
 from byzflow.aggregation.sender_history import HISTORY
 from byzflow.common.name_lists import join_names
+from byzflow.common.partial_state import FROZEN_KEY
 from byzflow.engine.declared_state import get_sender_state
 from byzflow.registry.auto import list_server_state
 from byzflow.verdicts.rounds import ERROR_PREFIX, MAX_NAMES
@@ -39,6 +41,7 @@ logger = getLogger("flwr")  # Flower's own
 Record = TypeVar("Record", ArrayRecord, MetricRecord)
 REPORTED = "reported"  # the record with the metrics of a client of the older API
 MAX_TRACEBACK_CHARS = 100_000
+MAX_FROZEN_CHARS = 170_000  # the checksums of 10,000 arrays
 RAY_ERROR_PREFIX = "Exception ClientAppException occurred. Message: "
 
 
@@ -189,6 +192,17 @@ def _select_complete_replies(replies: Sequence[Reply], names: Sequence[str]) -> 
         else:
             complete.append(replace(reply, arrays={name: reply.arrays[name] for name in names}))
     return complete, rejected
+
+
+def find_common_checksums(replies: Sequence[Reply]) -> str:
+    """Return the checksums of frozen parameters that most of these nodes report, in any record."""
+    by_node: dict[int, set[str]] = {reply.node_id: set() for reply in replies}
+    for reply in replies:
+        for record in select_records(reply.message.content, ConfigRecord).values():
+            if isinstance(claim := record.get(FROZEN_KEY), str):
+                by_node[reply.node_id] = set(claim[:MAX_FROZEN_CHARS].split())
+    counts = Counter(chain.from_iterable(by_node.values()))
+    return " ".join(sorted(text for text, count in counts.items() if 2 * count > len(by_node)))
 
 
 def describe_error(reply: Message) -> str:

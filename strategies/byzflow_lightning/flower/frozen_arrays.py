@@ -1,96 +1,192 @@
-"""Refuses a module whose frozen arrays are random, and do not travel. Each message would train on other features."""
+"""The frozen arrays that do not travel. Random ones are refused, since each message would train on other features."""
 
 from __future__ import annotations
 
-import math
-import zlib
+import gc
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import suppress
+from functools import partial
+from typing import Any
 
 import torch
-from flwr.app import ConfigRecord, Context
+from flwr.app import ConfigRecord, Context, Message
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils.weak import WeakIdKeyDictionary
 
-from byzflow.common.global_rngs import fork_global_rngs
+from byzflow.common.module_arrays import get_saved_buffers
 from byzflow.common.name_lists import join_names
-from byzflow.common.partial_state import MAX_NAMES, list_trainable_names
-from byzflow.errors import ModelError, format_error
+from byzflow.common.partial_state import FROZEN_KEY, MAX_NAMES
+from byzflow.common.torch_internals import DispatchMode, skip_compiled_code
+from byzflow.errors import ModelError
+from byzflow.learning.checkpoint_model import compute_checksums, list_unsent_arrays, select_large_parameters
+from byzflow_lightning.ddp.hooks import Method
+from byzflow_lightning.packages import Callback
 
-CHECKED_RECORD = "byzflow-frozen-checked"  # in the client's own state
-SAMPLE_SIZE = 64
+Fit = Callable[[int | None, list[Callback]], tuple[nn.Module, Message]]
+"""Builds a module under this seed, and trains it with these further callbacks. Returns it, and the reply."""
 
 
-def build_module(
-    make_module: Callable[[], nn.Module], received: Collection[str], context: Context
-) -> tuple[nn.Module, dict[str, int]]:
-    """Return a new module, and the checksums of its random arrays that the server has not sent.
+def fit_and_check(fit: Fit, seed: int | None, received: Collection[str], context: Context) -> Message:
+    """Return the reply of a training, with the checksums of the large frozen parameters that are always the same.
 
-    To find those, a node builds a module with unsent arrays twice, until one training has passed the check.
+    Until a node has passed the check, a module with unsent frozen arrays is first only built, with its hooks.
     """
-    module = make_module()
-    if CHECKED_RECORD in context.state or not (first := _compute_checksums(module, received)):
-        return module, {}
-    del module  # two may not fit into the memory
-    with fork_global_rngs():
-        module = make_module()
-    return module, dict(_compute_checksums(module, received).items() - first.items())
+    if FROZEN_KEY in context.state:
+        module, reply = fit(seed, [])
+    else:
+        trial = _TrialBuild(received)
+        with suppress(_Built):
+            return fit(seed, [trial])[1]
+        gc.collect()  # the module and its Trainer refer to each other, and two modules may not fit into the memory
+        if seed is not None:  # it would give equal random arrays
+            with suppress(_Built):
+                fit(None, [trial])
+        module, reply = fit(seed, [_RefuseRandomArrays(received, trial.checksums)])
+        context.state[FROZEN_KEY] = ConfigRecord({**trial.checksums})
+    checksums = compute_checksums(select_large_parameters(_list_frozen_arrays(module, received)))
+    if constant := [text for name, text in checksums.items() if context.state[FROZEN_KEY].get(name) == text]:
+        reply.content[FROZEN_KEY] = ConfigRecord({FROZEN_KEY: " ".join(constant)})
+    return reply
 
 
-@contextmanager
-def refuse_random_arrays(module: nn.Module, checksums: Mapping[str, int], context: Context) -> Iterator[None]:
-    """Raise ModelError if such an array is frozen, and the training in the block does not replace it, as a teacher's.
+def _list_frozen_arrays(module: nn.Module, received: Collection[str]) -> dict[str, Tensor]:
+    arrays = list_unsent_arrays(dict(module.named_parameters()) | get_saved_buffers(module), received)
+    return {name: array for name, array in arrays.items() if not array.requires_grad}
+
+
+class _Built(Exception):
+    """Ends the fit of a `_TrialBuild`."""
+
+
+class _TrialBuild(Callback):
+    """Ends a fit after `setup` and `configure_model` if it has unsent frozen arrays, and keeps their checksums."""
+
+    def __init__(self, received: Collection[str]) -> None:
+        self._received = received
+        self.checksums: dict[str, str] = {}
+
+    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+        self.checksums = compute_checksums(_list_frozen_arrays(pl_module, self._received))
+        if self.checksums:
+            raise _Built
+
+
+class _RefuseRandomArrays(Callback):
+    """Raises ModelError for an array that differs from the trial's, unless the training replaces it, as a teacher's.
 
     Unused parameters are ordinary, such as a backbone's pooler, or the original of a head that an adapter has replaced.
-    So those that are frozen from the start become NaN, and count only if that reaches the training.
+    So a parameter counts only if the first loss depends on it.
     """
-    probed = _fill_with_nan(module, _list_unchanged(module, checksums))
-    try:
-        yield
-    except Exception as error:
-        if probed:  # some losses refuse NaN
-            raise ModelError(f"{_make_refusal(probed)}. The training raised {format_error(error)}") from error
-        raise
-    if probed and _has_trained_on_nan(module):
-        raise _make_refusal(probed)
-    if unchanged := _list_unchanged(module, checksums):
-        raise _make_refusal(unchanged)
-    context.state[CHECKED_RECORD] = ConfigRecord()
+
+    def __init__(self, received: Collection[str], trial: Mapping[str, str]) -> None:
+        self._received = received
+        self._trial = trial
+        self._random: dict[str, str] = {}  # checksums
+        self._watch: _ReadWatch | None = None
+        self._has_seen_loss = False
+
+    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+        checksums = compute_checksums(_list_frozen_arrays(pl_module, self._received))
+        self._random = dict(checksums.items() - self._trial.items())
+        loop = trainer.fit_loop.epoch_loop
+        loop.advance = partial(self._run_batch, trainer, loop.advance)
+
+    def _run_batch(self, trainer: Any, run_batch: Method, *args: Any) -> None:
+        is_first = not (self._has_seen_loss or trainer.global_step)
+        parameters = self._list_random(trainer.lightning_module, are_parameters=True) if is_first else {}
+        if not parameters:
+            run_batch(*args)
+            return
+        watch = self._watch = _ReadWatch(parameters)
+        with skip_compiled_code(), watch, _ExportWatch(watch):
+            run_batch(*args)
+        self._watch = None
+        # If the module has bypassed `manual_backward`, any result may be in its loss.
+        used = watch.needed if self._has_seen_loss else watch.needed | watch.used
+        self._refuse_unchanged({name: parameters[name] for name in used})
+
+    def on_before_backward(self, trainer: Any, pl_module: Any, loss: Tensor) -> None:
+        self._has_seen_loss = True
+        if self._watch is not None:
+            self._watch.needed |= self._watch.list_used_by(loss)
+
+    def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
+        self._refuse_unchanged(self._list_random(pl_module, are_parameters=False))
+
+    def _list_random(self, module: nn.Module, are_parameters: bool) -> dict[str, Tensor]:
+        frozen = _list_frozen_arrays(module, self._received)
+        random = {name: array for name, array in frozen.items() if name in self._random}
+        return {name: array for name, array in random.items() if isinstance(array, nn.Parameter) == are_parameters}
+
+    def _refuse_unchanged(self, arrays: Mapping[str, Tensor]) -> None:
+        if names := sorted(name for name, _ in compute_checksums(arrays).items() & self._random.items()):
+            raise ModelError(
+                f"the module draws the frozen {join_names(names, MAX_NAMES)} anew for each message: send them with "
+                "the model, or build them from one file or seed at the server and at each site"
+            )
 
 
-def _list_unchanged(module: nn.Module, checksums: Mapping[str, int]) -> list[str]:
-    """Return the frozen arrays that still have these checksums."""
-    frozen = _compute_checksums(module, list_trainable_names(module)) if checksums else {}
-    return [name for name, _ in frozen.items() & checksums.items()]
+class _ReadWatch(DispatchMode):
+    """Follows some arrays through all operations, also without autograd.
+
+    An array is used once an operation combines it with other data. A penalty only reduces it to one number.
+    """
+
+    def __init__(self, arrays: Mapping[str, Tensor]) -> None:
+        super().__init__()
+        self.used: set[str] = set()
+        self.needed: set[str] = set()  # by a loss, or by code that cannot be followed
+        # Both are by `_get_memory`.
+        self._sources: Any = WeakIdKeyDictionary()  # the names of the arrays from which a result is computed
+        self._uses: Any = WeakIdKeyDictionary()  # those of them that were used on the way
+        for name, array in arrays.items():
+            self._sources.setdefault(_get_memory(array), set()).add(name)
+
+    def list_used_by(self, result: Tensor) -> set[str]:
+        return set(self._uses.get(_get_memory(result), ()))
+
+    def list_sources(self, result: Tensor) -> set[str]:
+        return set(self._sources.get(_get_memory(result), ()))
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **kwargs or {})
+        inputs = list(_iterate_tensors([*args, *(kwargs or {}).values()]))
+        origins = list(map(self.list_sources, inputs))
+        if sources := set[str]().union(*origins):
+            uses = set[str]().union(*map(self.list_used_by, inputs))
+            only_joins = bool(args) and isinstance(args[0], list) and len(args[0]) == len(inputs)  # as `cat` does
+            for tensor, own_sources in zip(inputs, origins, strict=True):
+                if tensor.numel() > 1 and not only_joins:
+                    uses |= sources - own_sources
+            self.used |= uses
+            for memory in map(_get_memory, _iterate_tensors(result)):
+                self._sources.setdefault(memory, set()).update(sources)
+                self._uses.setdefault(memory, set()).update(uses)
+        return result
 
 
-def _fill_with_nan(module: nn.Module, names: Collection[str]) -> list[str]:
-    """Fill the parameters among these frozen arrays, and return their names."""
-    parameters = {name: array for name, array in module.named_parameters() if name in names}
-    for array in parameters.values():
-        array.fill_(math.nan)
-    return list(parameters)
+class _ExportWatch(TorchFunctionMode):
+    """Counts an array as needed once numbers that follow from it leave torch."""
+
+    def __init__(self, watch: _ReadWatch) -> None:
+        super().__init__()
+        self._watch = watch
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func in (Tensor.numpy, Tensor.tolist, Tensor.__array__) and args[0].numel() > 1:
+            self._watch.needed |= self._watch.list_sources(args[0])
+        return func(*args, **kwargs or {})
 
 
-def _has_trained_on_nan(module: nn.Module) -> bool:
-    """The gradients count too, since mixed precision skips their step."""
-    trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
-    gradients = [parameter.grad for parameter in trained if parameter.grad is not None]
-    return any(array.isnan().any() for array in (*trained, *gradients))
+def _get_memory(tensor: Tensor) -> object:
+    """Return the object that a tensor shares with its views. A sparse one has none."""
+    return tensor.untyped_storage() if tensor.layout == torch.strided else tensor
 
 
-def _make_refusal(names: Collection[str]) -> ModelError:
-    return ModelError(
-        f"the module draws the frozen {join_names(sorted(names), MAX_NAMES)} anew for each message: send them with "
-        "the model, or build them from one file or seed at the server and at each site"
-    )
-
-
-def _compute_checksums(module: nn.Module, skipped: Collection[str]) -> dict[str, int]:
-    """Read a few numbers of each plain tensor of floats, in bfloat16, to which a Trainer may convert it."""
-    checksums = {}
-    for name, array in module.state_dict().items():
-        is_plain = type(array) is Tensor and array.layout is torch.strided and not array.is_meta
-        if is_plain and array.is_floating_point() and name not in skipped:
-            sample = array.reshape(-1)[:: array.numel() // SAMPLE_SIZE | 1]
-            checksums[name] = zlib.crc32(sample.bfloat16().float().numpy(force=True).tobytes())
-    return checksums
+def _iterate_tensors(value: Any) -> Iterator[Tensor]:
+    if isinstance(value, list | tuple):
+        for item in value:
+            yield from _iterate_tensors(item)
+    elif isinstance(value, Tensor):
+        yield value

@@ -93,9 +93,7 @@ class ProximalTerm(Callback):
         with ExitStack() as stack:
             for optimizer in trainer.optimizers:  # after a step, an average of the weights may subtract them too
                 stack.enter_context(optimizer.register_step_post_hook(lambda *_: setattr(watch, "is_active", False)))
-            if hasattr(torch.compiler, "set_stance"):  # since torch 2.6
-                stack.enter_context(torch.compiler.set_stance("force_eager"))
-            with watch:
+            with torch_internals.skip_compiled_code(), watch:
                 run_batch(*args)
         if watch.has_compared_most_weights():
             assert self._warn is not None
