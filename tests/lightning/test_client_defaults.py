@@ -175,6 +175,18 @@ def test_a_loaders_own_generator_does_not_repeat_the_order():
 
 
 @pytest.mark.medium
+def test_a_modules_own_generator_does_not_repeat_its_noise():
+    class OwnNoise(Quadratic):
+        def setup(self, stage):
+            self.rng = np.random.default_rng(0)
+
+        def compute_term(self):
+            return self.rng.normal() * self.bias.sum()
+
+    assert not torch.equal(train_one_round(OwnNoise)[0], train_one_round(OwnNoise)[0])
+
+
+@pytest.mark.medium
 @pytest.mark.parametrize(("hook", "repeats"), [(None, False), ("on_validation_start", True)])
 def test_an_evaluation_repeats_only_with_a_seed_of_its_own(hook, repeats):
     first, second = draw_in_two_rounds(lambda: Drawn(hook), lambda: Split([]), "evaluate")

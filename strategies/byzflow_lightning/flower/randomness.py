@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from byzflow.learning.randomness import randomize_generator, randomize_global_rngs
+from byzflow.learning.randomness import randomize_generator, randomize_global_rngs, randomize_own_generators
 from byzflow_lightning.ddp.hooks import Method, wrap_method
 from byzflow_lightning.packages import Callback
 
@@ -27,7 +27,7 @@ class PrivateRandomness(Callback):
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         epoch_loop = trainer.fit_loop.epoch_loop
         wrap_method(trainer.strategy, "process_dataloader", partial(self._prepare_loader, trainer))
-        wrap_method(epoch_loop, "run", self._run_epoch)
+        wrap_method(epoch_loop, "run", partial(self._run_epoch, pl_module))
         wrap_method(epoch_loop.val_loop, "run", self._run_validation)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
@@ -44,7 +44,8 @@ class PrivateRandomness(Callback):
         self._randomize()
         return process_loader(loader)
 
-    def _run_epoch(self, run: Method, *args: Any) -> None:
+    def _run_epoch(self, module: Any, run: Method, *args: Any) -> None:
+        randomize_own_generators(module)
         self._randomize()
         run(*args)
 
