@@ -32,13 +32,13 @@ def compute_median_buffers(sent: SentModel, replies: Sequence[HasArrays], f: int
     """Return the median of each buffer over the replies that hold it, element by element, in the dtype sent.
 
     If fewer than 2f + 1 replies hold it, the value that was sent fills their places, so f clients cannot choose it. For
-    integers and booleans it is the lower of two middle values, so nothing is rounded and nothing overflows.
+    integers, booleans and buffers with Inf it is the lower of two middle values, so nothing is rounded or overflows.
     """
     buffers = dict(sent.buffer_values)
     for name, sent_values in buffers.items():
-        values = [reply.arrays[name] for reply in replies if name in reply.arrays]
+        values = [_read_buffer(sent, reply, name) for reply in replies if name in reply.arrays]
         values += [sent_values] * (2 * f + 1 - len(values)) if values else []
-        if values and sent_values.dtype.kind == "f":
+        if values and sent_values.dtype.kind == "f" and np.isfinite(sent_values).all():
             buffers[name] = byzflow.aggregate("median", values)
         elif values:
             buffers[name] = select_lower_median(np.stack(values))
@@ -54,6 +54,14 @@ def compute_mean_buffers(
         senders = [index for index, reply in enumerate(replies) if name in reply.arrays]
         if senders and median.dtype.kind == "f":
             shares = np.array([weights[index] for index in senders]) / max(weights[index] for index in senders)
-            terms = (share * replies[i].arrays[name] for share, i in zip(shares / shares.sum(), senders, strict=True))
+            values = [_read_buffer(sent, replies[index], name) for index in senders]
+            terms = (share * array for share, array in zip(shares / shares.sum(), values, strict=True))
             buffers[name] = np.asarray(sum(terms), median.dtype)
     return buffers
+
+
+def _read_buffer(sent: SentModel, reply: HasArrays, name: str) -> NDArray[Any]:
+    """A valid reply has NaN or Inf only where the model has Inf. They mean no change."""
+    values = reply.arrays[name]
+    is_finite = np.isfinite(values)
+    return values if is_finite.all() else np.where(is_finite, values, sent.arrays[name])

@@ -1,9 +1,8 @@
 """The model that the server sent in a round, which is the trusted reference for all replies.
 
 Its floating-point arrays are weights, which are compared and aggregated as updates (reply minus sent). All others are
-buffers: integers, booleans, and arrays with names such as those of BatchNorm's running statistics. Their scale has
-nothing to do with that of the weights, so they are not part of any distance. Constants stay as they were sent, whatever
-clients return.
+buffers: integers, booleans, arrays with names such as those of BatchNorm's running statistics, and arrays that start
+with Inf. Their scale has nothing to do with that of the weights, so they are not part of any distance.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ OTHER_MODEL = re.compile(r"other keys than sent|array .* has shape")
 class SentModel:
     """Keys, order, shapes, dtypes and values of the model that was sent, in `record`.
 
-    `arrays` has all but the constants. Each of its keys is in `weights` or in `buffers`.
+    Each key of `arrays` is in `weights` or in `buffers`.
     """
 
     record: ArrayRecord
@@ -55,15 +54,16 @@ class SentModel:
         cls,
         record: ArrayRecord,
         buffer_names: Sequence[str] | None = (),
-        constants: Collection[str] | None = (),
+        infinite: Collection[str] | None = (),
         untrained: Mapping[str, Array] | None = None,
+        constants: Collection[str] | None = (),
     ) -> Self:
         """Return the model in the server's own record.
 
         `buffer_names` are shell patterns of floating-point arrays that are buffers. None stands for BatchNorm's
-        statistics, which are found by name, or by form in a list of arrays. `constants` are names. None stands for the
-        arrays with Inf: in a model that was not trained yet, they are attention masks or the like. Raises ModelError if
-        an array is neither floating-point, integer nor boolean, or if none is a weight.
+        statistics, which are found by name, or by form in a list of arrays. `infinite` names further buffers, which
+        the first model had with Inf. None stands for those that this one has. Raises ModelError if an array is neither
+        floating-point, integer nor boolean, or if none is a weight.
         """
         arrays = {name: read_array(array, tuple(array.shape), np.dtype(array.dtype)) for name, array in record.items()}
         for name, values in arrays.items():
@@ -73,15 +73,12 @@ class SentModel:
                 )
         if buffer_names is None:
             buffer_names = (*STATISTICS, *find_unnamed_statistics(arrays), *find_counters(arrays))
-        if constants is None:
-            constants = [
-                n for n, values in arrays.items() if describe_non_finite({n: values}) and not np.isnan(values).any()
-            ]
-        arrays = {name: values for name, values in arrays.items() if name not in constants}
+        if infinite is None or constants is None:
+            infinite = list_infinite_arrays(arrays)
         weights = tuple(
             name
             for name, values in arrays.items()
-            if values.dtype.kind == "f" and not any(fnmatchcase(name, pattern) for pattern in buffer_names)
+            if values.dtype.kind == "f" and name not in infinite and not any(fnmatchcase(name, p) for p in buffer_names)
         )
         if not weights:
             names = ", ".join(arrays) or "no arrays"
@@ -90,8 +87,7 @@ class SentModel:
 
     @property
     def constants(self) -> frozenset[str]:
-        """The names of the arrays that never change."""
-        return frozenset(self.record.keys() - self.arrays.keys())
+        return frozenset(list_infinite_arrays(self.buffer_values))
 
     @property
     def buffer_values(self) -> dict[str, NDArray[Any]]:
@@ -106,7 +102,7 @@ class SentModel:
         return f"{share:.0%} of the numbers sent are integers, which no step trains: send bfloat16 weights as float32"
 
     def read_arrays(self, record: ArrayRecord, allow_partial: bool = False) -> dict[str, NDArray[Any]]:
-        """Return a reply's arrays without the constants, matched by key, in the order sent.
+        """Return a reply's arrays, matched by key, in the order sent.
 
         With `allow_partial`, arrays may be missing, but not all weights. Raises BadArray with the name of the array.
         """
@@ -187,7 +183,7 @@ class SentModel:
         return {name: build_array(name) for name in self.record}
 
     def apply_update_for_strategy(self, update: dict[str, NDArray[Any]], restore_common: Restore) -> dict[str, Array]:
-        """Return the model after an update, for a strategy to apply, without constants. Buffers stay unchanged.
+        """Return the model after an update, for a strategy to apply. Buffers stay unchanged.
 
         Buffers that are not floating-point become float64, because Flower's differential privacy multiplies arrays in
         place. `update` is emptied on the way, so that the memory never holds both as a whole.
@@ -219,10 +215,23 @@ def _format_names(label: str, names: set[str]) -> str:
     return f"{label} {join_names(sorted(repr(name[:60]) for name in names), 3)}" if names else ""
 
 
-def describe_non_finite(arrays: Arrays) -> str:
-    """Return which floating-point array holds NaN or Inf, and how many; "" if none does."""
+def list_infinite_arrays(arrays: Arrays) -> list[str]:
+    """Return the arrays with Inf and without NaN, such as attention masks, and statistics that have seen no data."""
+    return [
+        name for name, values in arrays.items() if describe_non_finite({name: values}) and not np.isnan(values).any()
+    ]
+
+
+def describe_non_finite(arrays: Arrays, sent: Arrays | None = None) -> str:
+    """Return which floating-point array holds NaN or Inf, and how many; "" if none does.
+
+    Where `sent` has Inf, they mean no change: the difference of two Inf is NaN.
+    """
     for name, values in arrays.items():
-        if values.dtype.kind == "f" and (count := count_non_finite(values)):
+        count = count_non_finite(values) if values.dtype.kind == "f" else 0
+        if count and sent is not None:
+            count = count_non_finite(values[~np.isinf(sent[name])])
+        if count:
             return f"array {name!r} holds {count} NaN or Inf"
     return ""
 

@@ -231,7 +231,7 @@ def _parse_reply(message: Message, weighted_by: str, sent: SentModel | None) -> 
         return Reply(message, metrics_name, metrics, examples)
     arrays_name, record = get_only_record(message, ArrayRecord)
     arrays = sent.read_arrays(record, allow_partial=True)
-    if fault := describe_non_finite({name: arrays[name] for name in sent.buffers if name in arrays}):
+    if fault := describe_non_finite({name: arrays[name] for name in sent.buffers if name in arrays}, sent.arrays):
         raise BadReply(fault)  # weights are checked later, when they are aggregated
     return Reply(message, metrics_name, metrics, examples, arrays_name, arrays)
 
