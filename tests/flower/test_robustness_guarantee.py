@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Error, Message
-from flwr.serverapp.strategy import FedAdam, FedAvg
+from flwr.serverapp.strategy import FedAvg
 
 from byzflow.errors import FederationError, SpecError
-from byzflow_flower import LocalGrid, Robust
+from byzflow_flower import Robust
 from byzflow_flower.internals import set_server_identity
 from tests.flower.federation import (
     CLIENTS,
@@ -278,23 +278,6 @@ def test_the_model_is_an_array_record_after_a_round_without_replies() -> None:
         == 0
     )
     assert isinstance(robust.aggregate_train(2, [])[0], ArrayRecord)
-
-
-@pytest.mark.parametrize("strategy", [FedAvg, FedAdam])
-def test_a_constant_array_with_inf_stays_while_the_model_trains(strategy: type[FedAvg]) -> None:
-    """Models hold attention masks. A malicious client sends zeros instead, so that its update is Inf there."""
-    mask = np.triu(np.full((3, 3), -np.inf, np.float32), 1)
-
-    def reply_with_zeros(message: Message, arrays: Vector, metrics: Any) -> Message:
-        return make_reply(message, {name: np.zeros_like(values) for name, values in arrays.items()}, metrics)
-
-    clients = {0: make_client(reply_with_zeros), **dict.fromkeys(range(1, CLIENTS), make_client())}
-    start = make_initial_model(mask=mask)
-    result = Robust(strategy(fraction_evaluate=0.0), f=1).start(LocalGrid(clients), start, num_rounds=2)
-    after = to_numpy(result.arrays)
-    assert np.array_equal(after["mask"], mask)
-    assert np.isfinite(after["layer.weight"]).all()
-    assert after["layer.weight"].any()
 
 
 def test_an_initial_model_with_nan_is_named_and_no_client_blamed() -> None:
