@@ -64,7 +64,8 @@ def train(aggregator: str) -> None:
     else:
         server = byzflow.RobustServer(aggregator, f=2, server_loss=compute_loss)
     for _ in range(ROUNDS):
-        outcome = server.aggregate({index: worker.train(model.state_dict()) for index, worker in enumerate(workers)})
+        differences = {index: worker.train(model.state_dict()) for index, worker in enumerate(workers)}
+        outcome = server.aggregate(differences, start=0)
         for name, parameter in model.named_parameters():
             parameter.grad = -outcome.value[name]
         optimizer.step()

@@ -84,7 +84,7 @@ def run_task(seed: int, index: int, case: str) -> Outcome:
     unused_rounds = 0
     for _ in range(rounds):
         updates = {site: {"head": train_head(head, samples, lr, uses_adam)} for site, samples in enumerate(sites)}
-        result = server.aggregate(updates)
+        result = server.aggregate(updates, start=0)
         head = head + result.value["head"]
         unused_rounds += result.weights[0] == 0
     return Outcome(byzflow.make_verdict(server).suspects, unused_rounds / rounds)

@@ -126,7 +126,7 @@ def list_clinic_suspects(seed: int, index: int, faulty: int, inverted: str, vali
                 local = {name: local[name] - lr * gradients[name] for name in model}
             sign = -1 if fault == "updates" else 1
             updates[clinic] = {name: sign * (local[name] - model[name]) for name in model}
-        step = server.aggregate(updates).value
+        step = server.aggregate(updates, start=0).value
         model = {name: model[name] + step[name] for name in model}
     return [int(name.removeprefix("node ")) for name in byzflow.make_verdict(server).suspects]
 

@@ -5,19 +5,24 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from logging import WARNING, getLogger
+from logging import getLogger
 from typing import Any, ClassVar
 
 from byzflow.aggregation.choice import DEFAULT_NUM_ROUNDS
 from byzflow.aggregation.declared_sizes import check_sizes
-from byzflow.aggregation.model_origin import ModelOrigin
-from byzflow.aggregation.participation import MIN_ASKED, NO_MAJORITY
+from byzflow.aggregation.participation import MIN_ASKED
 from byzflow.aggregation.receiver import Receiver, Step
-from byzflow.aggregation.sent_updates import SentUpdates, describe_form, make_zero_update, make_zeros_of_form
+from byzflow.aggregation.sent_updates import (
+    PASS_START,
+    SentUpdates,
+    describe_form,
+    make_zero_update,
+    make_zeros_of_form,
+)
 from byzflow.aggregation.tolerance import Tolerance
 from byzflow.common.attributes import StoredPart
 from byzflow.common.name_lists import node_sort_key
-from byzflow.errors import RowsError, SpecError
+from byzflow.errors import ByzflowError, RowsError, SpecError
 from byzflow.records.record import RoundRecord
 from byzflow.registry.auto import USE_AUTO, describe_choice, replace_auto
 
@@ -27,15 +32,12 @@ class ArrayAggregator(StoredPart):
 
     STORED: ClassVar = {
         "structure": "structure",
-        "course": "course",
         "members": "members",
         "last_value": "last_value",
         "form": "form",
     }
     structure = ""
     """That of an update, once more than f senders have agreed on it."""
-    course: Mapping[str, Any] = {}
-    """What `ModelOrigin` remembers of the rounds without `start`."""
     members = frozenset[Any]()
     """All senders so far, if a fifth of them is tolerated."""
     last_value: Any = None
@@ -76,22 +78,21 @@ class ArrayAggregator(StoredPart):
         return self.form if self.last_value is None else json.dumps(describe_form(self.last_value))
 
     def aggregate(self, updates: Mapping[Any, Any], start: Any) -> tuple[Any, RoundRecord]:
-        """Return the value and the record of a round, as in `RobustServer.aggregate`."""
+        """Return the value and the record of a round, as in `RobustServer.aggregate`. A refusal changes no state."""
         receiver = self.receiver
         senders = sorted(updates, key=node_sort_key)
-        ordered = {node: updates[node] for node in senders}
-        self._count_members(senders)
-        sent = self._decode(ordered, start)
-        origin = None
-        if start is None and receiver.f:
-            origin = ModelOrigin(sent, receiver, self.rule.aggregator, self.course)
-            if origin.start is not None:
-                sent = self._decode(ordered, origin.start)
-        step, record = receiver.run_round(sent)
-        value = self._encode(sent, step, record.problem)
+        before = self.members, receiver.operator, receiver.f
+        try:
+            self._count_members(senders)
+            sent = SentUpdates({node: updates[node] for node in senders}, self.structure, receiver, start, self.sizes)
+            sent.separate_buffers(self.buffer_names, bool(receiver.f) and self.rule.policy.statistics != "median")
+            step, record = receiver.run_round(sent)
+            value = self._encode(sent, step, record.problem)
+        except ByzflowError:
+            self.members, receiver.operator, receiver.f = before
+            raise
         self.last_value = value.copy() if isinstance(value, dict | list) else value  # the app may change its entries
         self.structure = sent.structure
-        self.course = {} if origin is None else origin.remember(value)
         sizes = dict(zip(senders, sent.list_sizes(senders), strict=False))
         return value, replace(record, connected=tuple(senders), sizes=sizes)
 
@@ -107,9 +108,11 @@ class ArrayAggregator(StoredPart):
         count = max(known, len(members), len(self.sizes or ()))
         has_had_majority = receiver.round_index > 0 and receiver.f > 0  # then the others have only dropped out
         if rule.chooses_f and count < MIN_ASKED and not has_had_majority:
-            self.tolerate_nobody()
-            receiver.log.log_once("no majority", WARNING, NO_MAJORITY)
-        elif rule.chooses_f:
+            raise RowsError(
+                f"without f, a majority needs {MIN_ASKED} senders, got {count}: if more will come, pass f=1 to "
+                f"{receiver.host.name}; otherwise f=0, which tolerates no faulty sender"
+            )
+        if rule.chooses_f:
             if not receiver.round_index:
                 self._check_first_round(asked)
             receiver.choose_f(asked, count, DEFAULT_NUM_ROUNDS, min_f=receiver.f)  # a loop may omit its dropouts
@@ -117,14 +120,6 @@ class ArrayAggregator(StoredPart):
             receiver.log.log_tolerance(rule, receiver.f, asked, count, DEFAULT_NUM_ROUNDS, prefix)
         self.members = members
         receiver.record_sampling(asked, count)
-
-    def tolerate_nobody(self) -> None:
-        """Choose f = 0, for fewer than three members. Raises RowsError if the aggregator needs more even then."""
-        operator, f = self.rule.choose_operator(0)
-        if operator.min_senders >= MIN_ASKED:
-            raise RowsError(f"{operator} needs {operator.min_senders} senders: add senders, or {USE_AUTO}")
-        self.receiver.operator = operator
-        self.receiver.f = f
 
     def _check_first_round(self, asked: int) -> None:
         rule = self.rule
@@ -136,15 +131,12 @@ class ArrayAggregator(StoredPart):
                 remedy = f"add senders, give a lower f, or {USE_AUTO}"
                 raise RowsError(f"{operator} needs {required} senders to tolerate a fifth, got {asked}: {remedy}")
 
-    def _decode(self, updates: Mapping[Any, Any], start: Any) -> SentUpdates:
-        sent = SentUpdates(updates, self.structure, self.receiver, start, self.sizes)
-        sent.separate_buffers(self.buffer_names, bool(self.receiver.f) and self.rule.policy.statistics != "median")
-        return sent
-
     def _encode(self, sent: SentUpdates, step: Step | None, problem: str) -> Any:
-        """Return the result in the form of one update. Raises RowsError if no round has shown that form."""
+        """Return the result in the form of one update. Raises RowsError if "no change" has no known value."""
         if step is not None:
             return sent.restore(step.result.value, step.statistics, step.counted_models)
+        if not sent.has_origin:
+            raise RowsError(f"{problem}, and a zero would erase whole models: {PASS_START}")
         if self.structure and sent.start:
             return sent.restore_form(sent.start)
         if self.last_value is not None:

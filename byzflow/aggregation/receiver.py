@@ -16,6 +16,7 @@ from torch import Tensor
 from byzflow.aggregation import absent_senders
 from byzflow.aggregation.common_numbers import Restore, restore_equal
 from byzflow.aggregation.exclusion import list_exclusions, report_state
+from byzflow.aggregation.heads import HEADS, check_heads, list_unlearned, make_head_extras
 from byzflow.aggregation.loss_calls import LossCalls
 from byzflow.aggregation.model_arrays import is_floating
 from byzflow.aggregation.monitor import Findings, Monitor
@@ -41,6 +42,7 @@ from byzflow.aggregation.tolerance import Tolerance
 from byzflow.aggregation.trusted_nodes import TRUSTED, can_trust, check_trusted
 from byzflow.aggregation.update_warnings import Observation
 from byzflow.common.name_lists import node_sort_key
+from byzflow.common.name_patterns import list_patterns
 from byzflow.engine.declared_state import Exclusion
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ByzflowError, NotEnoughSenders, RowsError
@@ -88,6 +90,7 @@ class Receiver:
         from outside, or that `share_state` has returned. Keys with a space are no extras of the aggregator.
     members : the current nodes, if nodes join and leave. A memory such as momentum drops those that left long ago.
     server_loss : the user's function, or its name on the pool.
+    heads : the patterns of the arrays that single sites train; None if the aggregator infers them.
     pool : with a loss, a `LossPool` computes it. Without one, a `RoundPool` aggregates.
     needs_audit : whether to compute the senders' weights, and to monitor their updates.
     neighbours : only a peer has it. The first sender of its rounds is the peer itself.
@@ -104,6 +107,7 @@ class Receiver:
         server_loss: Any = None,
         max_validated: int | None = None,
         trusted: Collection[Any] = (),
+        heads: Sequence[str] | None = None,
         needs_audit: bool = True,
     ) -> None:
         self.operator = operator
@@ -114,6 +118,7 @@ class Receiver:
         self.server_loss = server_loss
         self.max_validated = max_validated
         self.trusted = trusted
+        self.heads = None if heads is None else list_patterns(HEADS, heads)
         self.needs_audit = needs_audit
         self.pool: Any = None
         self.members: Collection[Any] | None = None
@@ -133,6 +138,7 @@ class Receiver:
         check_server_loss(self.operator, self.server_loss, has_pool=has_pool, option=self.host.loss_option)
         check_max_validated(self.operator, self.max_validated)
         check_trusted(self.operator, self.trusted, excluded)
+        check_heads(self.operator, self.heads)
 
     def choose_f(self, asked: int, members: int, rounds: int, min_f: int = 0) -> None:
         """Choose the aggregator of a round that asks so many of the members. A fifth is at least `min_f`.
@@ -184,10 +190,11 @@ class Receiver:
     def _aggregate(self, updates: RoundUpdates, statistics: RunningStatistics) -> Aggregation:
         """Call the aggregator. If it raises f, the rest of the round uses that."""
         loss_calls = LossCalls(self)
+        extras = make_head_extras(self, updates)
         if self.server_loss is None or not updates.senders or not self.operator.needs_server_loss:
-            extras = self.collect_extras(updates.senders)
+            extras |= self.collect_extras(updates.senders)
         else:
-            extras = self._prepare_validation(updates, statistics, loss_calls)
+            extras |= self._prepare_validation(updates, statistics, loss_calls)
         if updates.start and updates.senders and skip_filters(self.operator).declare_traits().raises_f:
             extras["model_norm"] = _estimate_model_norm(updates)
             if self.server_loss is None:
@@ -297,6 +304,9 @@ class Receiver:
             facts["weights"] = _sum_by_sender(senders, result.weights, accepted)
             facts["distances"] = _sum_by_sender(senders, result.distances, accepted)
             facts["votes"] = result.votes
+            has_majority = len(accepted) > 2 * self.round_f and not facts["basis"].get("is_zero")
+            if has_majority and (unlearned := list_unlearned(self, updates, result.frozen)):
+                facts["basis"]["unlearned"] = unlearned
         if self.trusted or can_trust(self.operator):
             facts["trusted"] = tuple(sorted(self.trusted, key=node_sort_key))
         return RoundRecord(

@@ -30,8 +30,7 @@ class RoundUpdates(ABC):
     senders, missing : the sender of each row, and those that were asked and have sent nothing.
     rejected : the reason for each malformed update. The host begins it, and the receiver adds to it.
     models : the arrays that each sender has sent; empty for flat vectors and gossip rules.
-    start : the model that the senders received, or the estimate of `ModelOrigin` if whole models came without one.
-        It is empty for updates to an unknown model, for flat vectors and for gossip rules.
+    start : the model that the senders received; empty for differences, for flat vectors and for gossip rules.
     origin : the arrays of a sender that changes nothing, by that `start`; empty if those are zero.
     buffers : the arrays among which BatchNorm's statistics get a clipped mean; empty if they stay medians.
     buffer_f : the number of senders that must not decide a buffer.

@@ -45,6 +45,9 @@ SINGLE = "update"  # the name of an update that is one array
 FLOAT, INTEGER = "floating-point numbers", "integers"
 REAL_TYPES = re.compile("bool|u?int(8|16|32|64)|b?float(16|32|64)")
 MAX_REASON_CHARS = 300
+PASS_START = (
+    "call aggregate(models, start=model) with the model that you sent, or pass start=0 for gradients and differences"
+)
 _GET_TENSOR_FORM = attrgetter("shape", "dtype", "device", "layout")
 _GET_TENSOR_TYPE = attrgetter("__class__", "dtype", "layout", "is_meta", "is_nested")
 
@@ -64,7 +67,7 @@ class SentUpdates(RoundUpdates):
     Accepted updates get the most common dtypes and devices.
 
     With `start`, the senders have sent models. It then gives the structure and the types. A model is copied only
-    if `server_loss` could overwrite it.
+    if `server_loss` could overwrite it. With 0, they have sent differences. With None, that is not known.
     """
 
     template: Any = None
@@ -85,7 +88,9 @@ class SentUpdates(RoundUpdates):
         self._declared_sizes = sizes or {}
         self.start: Arrays = {}
         start_forms = None
-        if start is not None:
+        self.has_origin = start is not None
+        has_models = is_model(start)
+        if has_models:
             original = _read_start(start)
             start_forms = _list_forms(original)
             structure = _check_start(start_forms, structure)
@@ -103,7 +108,7 @@ class SentUpdates(RoundUpdates):
         for node in readable if structure else ():
             if node not in self.accepted:
                 self.reject(node, _describe_difference(structures[node], structure))
-        if start is not None:
+        if has_models:
             self.template = start
             self._match_start(original, [node for node in self.accepted if forms[node] != start_forms])
         elif self.accepted:
@@ -135,13 +140,29 @@ class SentUpdates(RoundUpdates):
         return [] if smallest is None else [float(self._declared_sizes.get(node, smallest)) for node in senders]
 
     def aggregate(self, extras: dict[str, Any]) -> Aggregation:
-        if not self.has_rows:
+        if not self.senders or not self._weight_names:
             raise RowsError(NOTHING_USABLE)
         receiver = self._receiver
         absent = [node for node in self._expected if node not in self.accepted]
         absent += [""] * (count_required_participants(receiver.operator, receiver.f) - len(self._expected))
         sizes = self.list_sizes([*self.senders, *absent]) or None
-        return receiver.aggregate_rows(self._rows, len(absent), extras=extras, sizes=sizes)
+        result = receiver.aggregate_rows(self._rows, len(absent), extras=extras, sizes=sizes)
+        if not self.has_origin:
+            self._check_no_zeros(result)
+        return result
+
+    def _check_no_zeros(self, result: Aggregation) -> None:
+        """Raise RowsError if zeros have stood for missing updates, or for a large site's weight beyond the smallest."""
+        receiver = self._receiver
+        if result.votes:
+            raise RowsError(f"{receiver.operator} needs {result.n + result.votes} usable updates, got {result.n}")
+        if not self.has_sizes or not receiver.f:
+            return
+        usable = {node for row, node in enumerate(self.senders) if row not in result.rejected}
+        sizes = dict(zip(self._expected, self.list_sizes(self._expected), strict=True))
+        for node in self._expected:
+            if node not in usable and sizes[node] > min(sizes.values()):
+                raise RowsError(f"the large site {node!r} has sent no usable update, and keeps its weight")
 
     def make_loss(self, server_loss: Loss, statistics: Changes) -> Loss:
         return lambda weights: server_loss(self.restore(weights, statistics))
@@ -174,13 +195,6 @@ class SentUpdates(RoundUpdates):
             return arrays[SINGLE]
         return restore_containers(self.template, arrays)
 
-    def unpack_update(self, packed: Mapping[str, Any]) -> Any:
-        """Return a result of `pack_update`, with the types of the accepted updates if there are any."""
-        arrays = packed["arrays"]
-        if not self.models:
-            return _build_container(packed["kind"], arrays)
-        return self.restore_form({name: _convert_array(arrays[name], model) for name, model in self.models[0].items()})
-
     def reject_row(self, row: int, reason: str) -> None:
         self.reject(self.senders[row], reason)
 
@@ -197,21 +211,10 @@ class SentUpdates(RoundUpdates):
         reasons = [f"; from {node}: {reason}" for node, reason in self.rejected.items()]
         return sanitize_line(f"no update can be used{reasons[0] if reasons else ''}")
 
-    def read_weights(self, update: Any) -> Rows:
-        return Rows.of([self._select_weights(_read_update(update))])
-
-    @property
-    def has_rows(self) -> bool:
-        return bool(self.senders and self._weight_names)
-
-    @cached_property
-    def rows(self) -> Rows:
-        """The weights of the accepted updates, as they were sent."""
-        return self._make_rows(self.models)
-
     @cached_property
     def _rows(self) -> Rows | Shifted:
-        return Shifted(self.rows, self._make_rows([self.origin])) if self.origin else self.rows
+        rows = self._make_rows(self.models)
+        return Shifted(rows, self._make_rows([self.origin])) if self.origin else rows
 
     def _read_updates(
         self, updates: Mapping[Any, Any], usual: Forms | None
@@ -313,6 +316,11 @@ class SentUpdates(RoundUpdates):
         return sender
 
 
+def is_model(start: Any) -> bool:
+    """Return whether the argument `start` is neither omitted nor the number 0."""
+    return start is not None and not (type(start) in (int, float) and start == 0)
+
+
 def make_zero_update(update: Any) -> Any:
     if isinstance(update, Tensor):
         return torch.zeros_like(update)
@@ -335,12 +343,6 @@ def describe_form(update: Any) -> list[Any]:
     return [kind, [[*_describe_type(item), list(item[1].shape)] for item in _read_update(update).items()]]
 
 
-def pack_update(update: Any) -> dict[str, Any]:
-    """Return a copy of an update that a checkpoint can hold."""
-    arrays = {name: copy_array(array) for name, array in _read_update(update).items()}
-    return {"kind": describe_form(update)[0], "arrays": arrays}
-
-
 def make_zeros_of_form(kind: str, forms: Sequence[Any]) -> Any:
     arrays: Arrays = {}
     for name, dtype, device, shape in forms:
@@ -348,10 +350,6 @@ def make_zeros_of_form(kind: str, forms: Sequence[Any]) -> Any:
             arrays[name] = torch.zeros(shape, dtype=getattr(torch, dtype.removeprefix("torch.")), device=device)
         else:
             arrays[name] = np.zeros(shape, dtype)
-    return _build_container(kind, arrays)
-
-
-def _build_container(kind: str, arrays: Arrays) -> Any:
     if kind == SINGLE:
         return arrays[SINGLE]
     return list(arrays.values()) if kind == "list" else arrays
@@ -405,7 +403,9 @@ def _read_start(start: Any) -> Arrays:
     try:
         return _read_update(start)
     except RowsError as error:
-        raise ArgumentError(f"start must be the model that was sent, such as model.state_dict(): {error}") from None
+        raise ArgumentError(
+            f"start must be the model that was sent, such as model.state_dict(), or 0: {error}"
+        ) from None
 
 
 def _check_start(forms: Forms, expected: str) -> str:

@@ -135,6 +135,8 @@ def _describe_frozen(
         )
     if unlearned := [name for name in frozen if name not in moving]:
         remedies = f'use "auto" with a lower f, or keep such personal layers {place}'
+        if host.has_heads:
+            remedies = f'list them in heads, which needs "auto", or keep such personal layers {place}'
         if "trusted" in operator.accepts and host.has_trusted_nodes:
             remedies += ". Or check these clients, and add them to trusted_nodes"
         yield sanitize_line(

@@ -28,6 +28,9 @@ from byzflow.rows import MAX_MAGNITUDE, TILE_ELEMENTS, AnyRows, Rows, Shifted, c
 
 Indices = NDArray[np.int64]
 TINY = 1e-300
+MAX_FROZEN_SCALE = 0.1
+# Weight decay alone stays below this share of the usual change.
+MAX_IDLE_RATIO = 0.02
 
 
 class ArrayNorms(NamedTuple):
@@ -136,6 +139,17 @@ class ArrayPasses:
     @property
     def shapes(self) -> list[tuple[int, ...]]:
         return [tuple(leaf.shape) for leaf in self._rows.layout.leaves]
+
+    def _mark_removed_changes(self, scales: Floats) -> NDArray[np.bool_]:
+        """Return the real changes that these scales clip to nearly 0, in arrays that most rows hardly change."""
+        is_removed = scales < MAX_FROZEN_SCALE
+        if not is_removed.any():
+            return is_removed
+        usual_norms = np.sort(self.norms.l2)[:, self.n // 2]
+        usual_change = np.sqrt(np.square(usual_norms).sum() / max(self.sizes[usual_norms > 0].sum(), 1))
+        idle_norms = MAX_IDLE_RATIO * usual_change * np.sqrt(self.sizes)
+        is_removed &= (usual_norms <= idle_norms)[:, None] & (self.norms.l2 > idle_norms[:, None])
+        return is_removed
 
     def pick_values(self, arrays: Indices, positions: Indices) -> Floats:
         """Return k coordinates of each update, (n, k). Each is given by an array's index and a flat position in it."""

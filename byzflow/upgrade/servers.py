@@ -16,7 +16,7 @@ def upgrade_server_state(saved: Mapping[str, Any]) -> dict[str, Any]:
     aggregator = upgrade_spec(stored)
     if aggregator != stored and not saved.get("auto_rule"):
         getLogger("byzflow").warning("%s", describe_change(stored, aggregator))
-    return {"form": "", "course": {}, **saved, "aggregator": aggregator, "memory": upgrade_state(saved["memory"])}
+    return {"form": "", **saved, "aggregator": aggregator, "memory": upgrade_state(saved["memory"])}
 
 
 def infer_has_trained(evidence: Mapping[str, Any]) -> bool:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from statistics import median, median_low
 from typing import TYPE_CHECKING
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
     from byzflow.verdicts.rounds import Round
 
 IDLE, FEW_REPLIES, LARGE_SITES = STATES = "idle", "few replies", "large sites"
+UNLEARNED = "unlearned arrays"
+MIN_UNLEARNED_ROUNDS = 3
 MAX_SITES = 3
 MAX_IDS = 8
 MAX_REASONS, MAX_REASON_CHARS = 2, 120  # so that the remedies fit into a line of the verdict
@@ -30,9 +33,10 @@ ZERO_AGGREGATE = (
 
 
 def describe_costs(rounds: Sequence[Round]) -> dict[str, str]:
-    """Return the text of each of STATES that holds, and of two facts that are no warnings."""
+    """Return the text of each of STATES that holds, and of three facts that do not open a verdict."""
     texts = {IDLE: _describe_idle_rounds(rounds), FEW_REPLIES: _describe_few_replies(rounds)}
     texts[LARGE_SITES] = _describe_large_sites(rounds)
+    texts[UNLEARNED] = _describe_unlearned(rounds)
     if not texts[LARGE_SITES]:
         texts["unequal sizes"] = _describe_unequal_sizes(rounds)
     if outvoted := [round for round in rounds if round.basis.get("is_outvoted")]:
@@ -40,6 +44,21 @@ def describe_costs(rounds: Sequence[Round]) -> dict[str, str]:
             f"In {_format_span(outvoted)}, {OUTVOTED}. A faulty majority can cause that, as can skewed data."
         )
     return {state: text for state, text in texts.items() if text}
+
+
+def _describe_unlearned(rounds: Sequence[Round]) -> str:
+    """Return the senders that keep changing arrays which the others leave, with both readings of that; or ""."""
+    counts = Counter(name for round in rounds for name in round.unlearned)
+    latest = {name: patterns for round in rounds for name, patterns in round.unlearned.items()}
+    senders = [name for name, count in counts.most_common() if count >= MIN_UNLEARNED_ROUNDS]
+    if not senders:
+        return ""
+    patterns = list(dict.fromkeys(pattern for name in senders[:MAX_SITES] for pattern in latest[name]))
+    return (
+        f"The changes of {join_names(senders, MAX_SITES)} to {join_names(patterns, MAX_SITES)} were discarded, because "
+        "too few others train these arrays. If they should be frozen, such a sender is faulty. If they are its head, "
+        f"pass heads={json.dumps(patterns)}, and add the heads of all other sites."
+    )
 
 
 def are_unequal(examples: Collection[float]) -> bool:

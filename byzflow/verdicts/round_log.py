@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
@@ -9,7 +11,7 @@ from datetime import UTC, datetime
 from functools import cached_property
 from logging import getLogger
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from byzflow.common.attributes import StoredPart
 from byzflow.errors import sanitize_line
@@ -18,11 +20,18 @@ from byzflow.records.tables import share_tables
 from byzflow.records.writer import RecordWriter
 from byzflow.verdicts import costs
 from byzflow.verdicts.conversion import convert_record, convert_run
+from byzflow.verdicts.findings import join_texts
 from byzflow.verdicts.protection import list_new_failures
 from byzflow.verdicts.rounds import MIN_WINDOW_ROUNDS, Round, find_ignored
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 
+if TYPE_CHECKING:
+    from torch import Tensor
+
 log = getLogger("byzflow")
+MAX_STORED_ENTRIES = 20_000  # about 1,000 rounds of ten senders
+ENTRIES_PER_ROUND = 10  # the size of a round without its tables
+FINDINGS = ("suspects", "rejected", "failed", "exclusions", "unusual", "unlearned", "missing")  # the gravest first
 
 
 class LoggedFindings(StoredPart):
@@ -66,6 +75,7 @@ class RoundLog(LoggedFindings):
 
     writer: RecordWriter | None = None
     _num_problems = 0
+    _num_forgotten = 0  # the rounds that a stored state had no room for
 
     def __init__(self, file: Path | None = None, earlier: Iterable[RoundRecord] = ()) -> None:
         self.rounds = convert_run(earlier)
@@ -112,25 +122,91 @@ class RoundLog(LoggedFindings):
         return None if self.writer is None else self.writer.size
 
     def resume(self, file_size: int | None, done: int) -> None:
-        """Go on after the `done` rounds of a saved state, which are read from the file if it still has them."""
-        if self.writer is not None:
-            self.writer.resume(file_size)
-            rounds = convert_run(self.writer.read_records())
-            self.rounds = rounds if rounds and rounds[-1].number == done else []
+        """Go on after the `done` rounds of a saved state. If it lacks some, they are read from the file."""
+        if self.writer is None:
+            return
+        self.writer.resume(file_size)
+        rounds = convert_run(self.writer.read_records()) if len(self.rounds) < done else []
+        if len(rounds) > len(self.rounds) and rounds[-1].number == done:
+            self._num_forgotten = max(self._num_forgotten + len(self.rounds) - len(rounds), 0)
+            self.rounds = rounds
+
+    def pack_evidence(self) -> Tensor:
+        """Return what the verdict needs, as compressed JSON of a bounded size. Equal runs give equal bytes."""
+        import torch
+
+        rounds = _select_stored(self.rounds)
+        default = vars(Round(0))
+        timeless = (vars(replace(round, seconds=None, time="")) for round in rounds)
+        fields = [{key: value for key, value in round.items() if value != default[key]} for round in timeless]
+        forgotten = self._num_forgotten + len(self.rounds) - len(rounds)
+        text = json.dumps({"rounds": fields, "forgotten": forgotten}, default=dict)
+        return torch.frombuffer(bytearray(zlib.compress(text.encode(), 1)), dtype=torch.uint8)
+
+    def unpack_evidence(self, packed: Tensor) -> None:
+        """Continue from a result of `pack_evidence`. Raises ValueError for other bytes."""
+        try:
+            evidence = json.loads(zlib.decompress(packed.numpy(force=True).tobytes()))
+        except zlib.error as error:
+            raise ValueError(f"invalid evidence: {error}") from None
+        self.rounds = [Round(**fields) for fields in evidence["rounds"]]
+        self._num_forgotten = int(evidence["forgotten"])
 
     def state_dict(self) -> dict[str, Any]:
-        rounds = [dict(vars(round)) for round in self.rounds]
-        return super().state_dict() | {"rounds": rounds, "problems": self._num_problems, "file_size": self.file_size}
+        rounds = [dict(vars(round)) for round in _select_stored(self.rounds)]
+        state = {"rounds": rounds, "problems": self._num_problems, "file_size": self.file_size}
+        return super().state_dict() | state | {"forgotten": self._num_forgotten + len(self.rounds) - len(rounds)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
         self.rounds = [Round(**fields) for fields in state["rounds"]]
         self._num_problems = state["problems"]
+        self._num_forgotten = state.get("forgotten", 0)
         if self.writer is not None:
             self.writer.resume(state["file_size"])
 
     def judge(self) -> Verdict | None:
-        return judge_rounds(self.rounds) if self.rounds else None
+        if not self.rounds:
+            return None
+        verdict = judge_rounds(self.rounds)
+        if not self._num_forgotten:
+            return verdict
+        gap = f"Its counts omit {self._num_forgotten:,} earlier rounds, which the saved state had no room for."
+        return replace(verdict, checks=join_texts(" ", verdict.checks, gap))
+
+
+def _select_stored(rounds: Sequence[Round]) -> Sequence[Round]:
+    """Return the rounds that a state keeps. A long run keeps its ends, and those that show its findings."""
+    sizes = [ENTRIES_PER_ROUND + len(round.participants) + _count_lasting_entries(round) for round in rounds]
+    if sum(sizes) <= MAX_STORED_ENTRIES:
+        return rounds
+    newest_first = range(len(rounds) - 1, -1, -1)
+    recent = _take_within(newest_first, sizes, MAX_STORED_ENTRIES // 2)
+    earliest: dict[tuple[str, str], int] = {}
+    for kind in FINDINGS:
+        for index, round in enumerate(rounds):
+            for name in round.participants:
+                if name in (getattr(round, kind) or ()):
+                    earliest.setdefault((kind, name), index)
+    eventful = [i for i in newest_first if rounds[i].is_idle or any(getattr(rounds[i], kind) for kind in FINDINGS)]
+    by_priority = dict.fromkeys([*recent, 0, *earliest.values(), *eventful, *newest_first])
+    return [rounds[index] for index in sorted(_take_within(by_priority, sizes, MAX_STORED_ENTRIES))]
+
+
+def _count_lasting_entries(round: Round) -> int:
+    """Return the findings on members that took no part. With sampling, they can outnumber the participants."""
+    return max(len(round.suspects or ()) + len(round.unusual) - len(round.participants), 0)
+
+
+def _take_within(indices: Iterable[int], sizes: Sequence[int], room: int) -> list[int]:
+    """Return the first indices whose sizes fit, and at least one."""
+    taken: list[int] = []
+    for index in indices:
+        room -= sizes[index]
+        if room < 0 and taken:
+            break
+        taken.append(index)
+    return taken
 
 
 def describe_changes(

@@ -99,11 +99,12 @@ class Verdict:
         "validation" reports a `server_loss` that was wrong, unsuitable or unavailable.
         "protection" reports more suspects than f in a round, or a validation loss above twice its first value.
         "few replies" reports rounds without a majority or with short steps, and "large sites" those that were clipped.
+        "unlearned arrays" has the senders that change arrays outside `heads` which too few others train.
         "outvoted" counts the sampled rounds in which half of the updates were dropped, and "unequal sizes" reports
         equal weights for very unequal numbers of examples.
         "hung sites" has the clients for which rounds stopped waiting, and "late sites" those that miss the timeout.
         "delays" has the few clients or ranks that cost most time, and "slow sites" those that `grace` leaves out.
-        "metric gaps" has the sites that are far worse in a metric that is not comparable, such as Dice.
+        "metric gaps" has the participants whose scores keep lying far from the others'. That makes none a suspect.
         "clipped" counts the clipped gradients of each rank, and "replays" what `replay_every` has compared.
         "no gradient" counts the steps that a rank missed without a fault.
         "replicas" reports copies of the model that still differ.
@@ -292,7 +293,7 @@ def needs_attention(verdict: Verdict, dropouts: Collection[str] = ()) -> bool:
         is_dropout = finding.kind == MISSING and finding.participant in dropouts
         if not is_dropout and finding.kind not in UNDECIDED:
             return True
-    has_warning = any(state in verdict.training for state in ("validation", *verdict._opening_states))
+    has_warning = any(state in verdict.training for state in ("validation", costs.UNLEARNED, *verdict._opening_states))
     return has_warning or verdict._may_have_shared_cause
 
 

@@ -27,7 +27,7 @@ URLS = ["thread:", pytest.param("process:", marks=pytest.mark.slow)]
 def run_round(server, seed=0):
     rows = torch.randn(5, 100, 60, generator=torch.Generator().manual_seed(seed)) + 1
     rows[0] *= -1
-    outcome = server.aggregate({site: {"weight": row, "bias": row[0]} for site, row in enumerate(rows)})
+    outcome = server.aggregate({site: {"weight": row, "bias": row[0]} for site, row in enumerate(rows)}, start=0)
     return outcome.value["weight"].tolist(), outcome.weights, outcome.excluded
 
 

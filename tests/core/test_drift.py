@@ -23,7 +23,7 @@ def make_updates(round, names=ARRAY_NAMES):
 
 def run_rounds(server, rounds):
     for round in rounds:
-        outcome = server.aggregate(dict(enumerate(make_updates(round))))
+        outcome = server.aggregate(dict(enumerate(make_updates(round))), start=0)
     return outcome
 
 

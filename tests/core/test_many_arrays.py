@@ -105,7 +105,7 @@ def run_rounds(convert, has_start):
             arrays["1.weight"] = model["1.weight"].clone()
             arrays["3.weight"][0] = model["3.weight"][0]
             models[site] = {name: convert(x if has_start else x - model[name]) for name, x in arrays.items()}
-        start = {name: convert(array) for name, array in model.items()} if has_start else None
+        start = {name: convert(array) for name, array in model.items()} if has_start else 0
         outcome = server.aggregate(models, start=start)
         value = {name: np.asarray(array).tobytes() for name, array in outcome.value.items()}
         outcomes.append((value, outcome.weights, outcome.rejected, outcome.suspects))

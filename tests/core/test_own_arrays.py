@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import copy
+import json
 import pickle
+import re
 from collections.abc import Iterable, Mapping
+from contextlib import nullcontext
+from itertools import chain
 
 import numpy as np
 import pytest
 import torch
 
 import byzflow
+from byzflow.errors import ArgumentError, SpecError
 
 BODY = "body.weight"
 HEAD_SHAPE = 4, 16
@@ -63,8 +68,8 @@ def make_heads(count: int, pattern: str = "heads.{}.weight") -> list[str]:
     return [pattern.format(site) for site in range(count)]
 
 
-def make_sites(heads: Iterable[str], **options) -> Sites:
-    return Sites(dict.fromkeys(heads, HEAD_SHAPE), **options)
+def make_sites(names: Iterable[str], **options) -> Sites:
+    return Sites(dict.fromkeys(names, HEAD_SHAPE), **options)
 
 
 @pytest.mark.parametrize("options", [{}, {"f": 1}, {"validates": True}, {"validates": True, "f": 1}], ids=str)
@@ -279,3 +284,179 @@ def test_a_federation_learns_the_head_of_each_node():
         changes.append([(head.weight - start.weight).norm().item() for head, start in heads])
     assert changes[0][1:] == pytest.approx(changes[1][1:], rel=0.5)
     assert min(changes[0]) > 0
+
+
+UNRELATED = ["xray.fc.weight", "ct.out.weight", "mri.classifier.weight", "echo.logits.weight", "pet.last.weight"]
+ALL_UNRELATED = ["xray.*", "ct.*", "mri.*", "echo.*", "pet.*"]
+
+
+def read_offers(error) -> list[list[str]]:
+    return [json.loads(text) for text in re.findall(r"heads=(\[.*?\])[,;]?(?: |$)", str(error.value))]
+
+
+@pytest.mark.parametrize("options", [{}, {"f": 1}, {"validates": True}], ids=str)
+@pytest.mark.parametrize(
+    "owners", [(0, 1, 2, 3, 4), (0, 0, 1, 1, 2), (0, 0, 0, 0, 1), (0, None, None, None, None)], ids=str
+)
+def test_declared_heads_of_any_names_and_owners_move_as_in_the_plain_mean(owners, options):
+    robust = make_sites(UNRELATED, heads=ALL_UNRELATED, **options)
+    plain = make_sites(UNRELATED, aggregator="mean")
+    for sites in robust, plain:
+        for _ in range(8):
+            trained = [[] if head is None else [UNRELATED[head]] for head in owners]
+            sites.run_round(dict(enumerate(map(sites.train, trained))))
+    for head in UNRELATED:
+        assert robust.measure_error(head) == pytest.approx(plain.measure_error(head), abs=0.1)
+    assert "unlearned arrays" not in byzflow.make_verdict(robust.server).training
+
+
+def test_the_only_head_is_learned_although_the_other_sites_decay_it():
+    sites = make_sites(UNRELATED[:1], heads=["xray.*"])
+    for _ in range(8):
+        models = {site: sites.train([]) | {UNRELATED[0]: 0.999 * sites.model[UNRELATED[0]]} for site in range(4)}
+        sites.run_round(models | {4: sites.train(UNRELATED[:1])})
+    assert sites.measure_error(UNRELATED[0]) < 0.6
+
+
+@pytest.mark.parametrize("options", [{}, {"validates": True}], ids=str)
+def test_undeclared_heads_are_refused_with_both_answers(options):
+    sites = make_sites(UNRELATED, **options)
+    before = sites.server.state_dict()
+    with pytest.raises(SpecError, match=r"5 senders .*'xray.fc.weight'") as error:
+        sites.train_heads(UNRELATED, 1)
+    assert sites.server.state_dict()["tree"] == before["tree"]
+    assert read_offers(error) == [ALL_UNRELATED, []]
+    sites = make_sites(UNRELATED, heads=[], **options)
+    sites.train_heads(UNRELATED, 3)
+    assert [sites.measure_error(head) for head in UNRELATED] == [1] * 5
+
+
+def test_both_answers_keep_the_inferred_families():
+    heads = make_heads(5)
+    sites = make_sites([*heads, *UNRELATED])
+    with pytest.raises(SpecError) as error:
+        sites.run_round({site: sites.train([heads[site], UNRELATED[site]]) for site in range(5)})
+    assert read_offers(error) == [["heads.*", *ALL_UNRELATED], ["heads.*"]]
+
+
+@pytest.mark.parametrize(("first_round", "is_refused"), [(3, True), (4, False)])
+def test_only_the_first_three_rounds_are_refused(first_round, is_refused):
+    sites = make_sites(UNRELATED)
+    sites.train_heads([BODY] * 5, first_round - 1)
+    with pytest.raises(SpecError, match="heads=") if is_refused else nullcontext():
+        sites.train_heads(UNRELATED, 1)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_attackers_alone_trigger_no_refusal(seed):
+    """They change any arrays, also so as to hide the family of the honest sites' heads."""
+    random = np.random.default_rng(seed)
+    f = 1 + seed % 2
+    weights, biases = make_heads(5 * f), make_heads(5 * f, "heads.{}.bias")
+    sites = Sites(dict.fromkeys([*weights, *UNRELATED], HEAD_SHAPE) | dict.fromkeys(biases, (16,)))
+    for _ in range(3):
+        models = {site: sites.train([weights[site], biases[site]]) for site in range(f, 5 * f)}
+        spared = [*random.choice(weights[f:], 2, replace=False), *random.choice(biases[f:], 2, replace=False)]
+        hidden = [name for name in (*weights[f:], *biases[f:]) if name not in spared]
+        sites.run_round(models | {site: sites.train([*hidden, UNRELATED[site]]) for site in range(f)})
+    assert [sites.measure_error(name) for name in UNRELATED] == [1] * 5
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_rarely_chosen_experts_of_many_layers_need_no_argument(seed):
+    random = np.random.default_rng(seed)
+    shares = {
+        f"layers.{layer}.experts.{expert}.weight": share
+        for layer in range(6)
+        for expert, share in enumerate([0.9, 0.7, 0.5, 0.1])
+    }
+    sites = make_sites(shares)
+    for _ in range(3):
+        chosen = [[name for name, share in shares.items() if random.random() < share] for _ in range(10)]
+        sites.run_round(dict(enumerate(map(sites.train, chosen))))
+    assert sites.measure_error(BODY) < 0.2
+
+
+@pytest.mark.parametrize("heads", [[], ["heads.0.*", "heads.1.*", "heads.2.*", "heads.3.*"]], ids=str)
+def test_an_array_outside_the_declared_heads_keeps_its_bits(heads):
+    layers = make_heads(5)  # the last one would be inferred
+    sites = make_sites(layers, heads=heads)
+    sites.train_heads(layers, 4)
+    np.testing.assert_array_equal(sites.model[layers[4]], sites.first[layers[4]])
+    assert (sites.measure_error(layers[0]) < 1) == bool(heads)
+
+
+@pytest.mark.parametrize("layers", [1, 2])
+def test_an_attacker_takes_no_more_matrices_than_a_declared_head_has(layers):
+    """It spends the claims of its biases on matrices, and the victims then leave."""
+    matrices = [[f"heads.{site}.{layer}.weight" for layer in range(layers)] for site in range(8)]
+    biases = [[name.replace("weight", "bias") for name in names] for names in matrices]
+    shapes = dict.fromkeys(chain(*matrices), HEAD_SHAPE) | dict.fromkeys(chain(*biases), (16,))
+    sites = Sites(shapes, heads=["heads.*"], f=1)
+    attacked = [names[0] for names in matrices[1 : layers + 2]]
+
+    def run_round(present):
+        models = {site: sites.train(matrices[site] + biases[site]) for site in present}
+        sites.run_round(models | {0: sites.train([], attacked)})
+
+    run_round(range(1, 8))
+    trained = dict(sites.model)
+    run_round(range(4, 8))
+    for name in attacked:
+        np.testing.assert_array_equal(sites.model[name], trained[name])
+
+
+def test_a_declaration_gives_an_attacker_no_power_over_small_heads_that_many_sites_share():
+    heads = make_heads(2)
+    sites = Sites(dict.fromkeys(heads, (2, 2)) | {"large": (100, 100)}, heads=["heads.*"])
+    for _ in range(8):
+        models = {site: sites.train([heads[site % 2], "large"]) for site in range(1, 10)}
+        attack = sites.train(["large"]) | {head: sites.model[head] + 20 for head in heads}
+        sites.run_round(models | {0: attack})
+    assert max(map(sites.measure_error, heads)) < 0.5
+
+
+def test_the_only_owner_moves_a_head_no_more_than_a_usual_update_moves_the_model():
+    sites = make_sites(UNRELATED[:1], heads=["xray.*"])
+    models = {site: sites.train([]) for site in range(5)}
+    largest = max(np.linalg.norm(model[BODY] - sites.first[BODY]) for model in models.values())
+    models[4][UNRELATED[0]] = sites.first[UNRELATED[0]] + 10
+    sites.run_round(models)
+    assert 0 < np.linalg.norm(sites.model[UNRELATED[0]] - sites.first[UNRELATED[0]]) <= 1.5 * largest / 4
+
+
+def test_a_resumed_server_follows_its_own_heads():
+    heads = make_heads(5)
+    sites = make_sites([*heads, *UNRELATED], heads=["heads.*"])
+    for patterns, learned in (ALL_UNRELATED, UNRELATED), (["heads.*"], heads), ([], []), (None, heads):
+        sites.train_heads([BODY] * 5, 3)
+        state = sites.server.state_dict()
+        sites.server = pickle.loads(pickle.dumps(byzflow.RobustServer(heads=patterns)))
+        sites.server.load_state_dict(state)
+        before = sites.model
+        sites.run_round({site: sites.train([heads[site], UNRELATED[site]]) for site in range(5)})
+        assert [name for name in (*heads, *UNRELATED) if (sites.model[name] != before[name]).any()] == learned
+
+
+def test_the_verdict_gives_both_readings_of_an_array_that_one_sender_changes():
+    heads = make_heads(3)
+    sites = make_sites(heads)
+    sites.train_heads([heads[index] for index in (0, 0, 1, 1, 2)], 3)
+    text = str(byzflow.make_verdict(sites.server))
+    assert re.search(r'node 4 to heads\.2\.\*.* frozen, .* faulty.* pass heads=\["heads\.2\.\*"\]', text)
+
+
+def test_heads_match_behind_the_prefix_of_a_wrapper():
+    names = [f"_orig_mod.{name}" for name in UNRELATED]
+    sites = make_sites(names, heads=ALL_UNRELATED)
+    sites.train_heads(names, 1)
+    assert max(map(sites.measure_error, names)) < 1
+
+
+def test_invalid_heads_are_refused():
+    with pytest.raises(ArgumentError, match=r"heads must be a list.*'xray"):
+        byzflow.RobustServer(heads="xray.*")
+    with pytest.raises(SpecError, match=r"median.*remove heads"):
+        byzflow.RobustServer("median", heads=["xray.*"])
+    with pytest.raises(SpecError, match=r"heads: 'xrey.\*' matches no .*xray.fc.weight"):
+        make_sites(UNRELATED, heads=["xrey.*"]).train_heads(UNRELATED, 1)

@@ -31,7 +31,7 @@ def draw_updates(round, senders=SITES, scales=None):
 
 
 def run_rounds(server, rounds, **options):
-    return [server.aggregate(draw_updates(round, **options)) for round in rounds]
+    return [server.aggregate(draw_updates(round, **options), start=0) for round in rounds]
 
 
 def test_the_order_of_arrival_changes_nothing():
@@ -39,7 +39,7 @@ def test_the_order_of_arrival_changes_nothing():
     server = byzflow.RobustServer(f=2)
     for round, outcome in enumerate(expected):
         shuffled = random.Random(round).sample(SITES, len(SITES))
-        actual = server.aggregate(draw_updates(round, shuffled, {"Lyon": -1}))
+        actual = server.aggregate(draw_updates(round, shuffled, {"Lyon": -1}), start=0)
         torch.testing.assert_close(actual.value, outcome.value, rtol=0, atol=0)
     assert list(actual.excluded) == ["Lyon"]
     assert actual.weights["Lyon"] == 0
@@ -69,7 +69,9 @@ def test_an_excluded_sender_gains_nothing_by_leaving(caplog):
 @pytest.mark.parametrize("trusted", [(), ["Graz"]])
 def test_a_malformed_update_is_rejected_also_if_it_is_first_or_trusted(corrupt, trusted):
     updates = draw_updates(0)
-    outcome = byzflow.RobustServer(f=2, trusted_nodes=trusted).aggregate(updates | {"Graz": corrupt(updates["Graz"])})
+    outcome = byzflow.RobustServer(f=2, trusted_nodes=trusted).aggregate(
+        updates | {"Graz": corrupt(updates["Graz"])}, start=0
+    )
     assert list(outcome.rejected) == ["Graz"]
     assert sorted(outcome.weights) == list(SITES[1:])
     assert 0.8 < outcome.value["weight"].mean() < 1.2
@@ -80,15 +82,15 @@ def test_f_holds_when_honest_senders_are_missing(honest):
     server = byzflow.RobustServer(f=2)
     run_rounds(server, [0])
     updates = draw_updates(1, SITES[: 2 + honest], dict.fromkeys(SITES[:2], -1e6))
-    assert server.aggregate(dict.fromkeys(SITES) | updates).value["weight"].abs().max() < 10
+    assert server.aggregate(dict.fromkeys(SITES) | updates, start=0).value["weight"].abs().max() < 10
 
 
 def test_a_round_without_updates_is_zero_or_an_error():
     server = byzflow.RobustServer(f=1)
     with pytest.raises(RowsError):
-        server.aggregate(dict.fromkeys(SITES))
+        server.aggregate(dict.fromkeys(SITES), start=0)
     run_rounds(server, [0])
-    assert not server.aggregate({}).value["bias"].any()
+    assert not server.aggregate({}, start=0).value["bias"].any()
 
 
 @pytest.mark.parametrize(
@@ -102,7 +104,7 @@ def test_it_takes_what_aggregate_takes_and_changes_no_update(convert):
     expected = byzflow.aggregate("trimmed_mean", list(updates.values()), f=2)
     assert type(value) is type(expected)
     torch.testing.assert_close(value, expected)
-    byzflow.RobustServer(f=2).aggregate(updates)
+    byzflow.RobustServer(f=2).aggregate(updates, start=0)
     torch.testing.assert_close(updates, {sender: convert(update) for sender, update in draw_updates(0).items()})
 
 
@@ -135,7 +137,7 @@ def test_report_reads_the_audit(tmp_path):
 
 
 def test_declared_sizes_weigh_the_senders():
-    outcome = byzflow.RobustServer(f=1, sizes={"Graz": 200, "Leeds": 100}).aggregate(draw_updates(0))
+    outcome = byzflow.RobustServer(f=1, sizes={"Graz": 200, "Leeds": 100}).aggregate(draw_updates(0), start=0)
     assert outcome.weights["Graz"] > 1.5 * outcome.weights["Riga"]
 
 
@@ -150,8 +152,12 @@ def test_declared_sizes_weigh_the_senders():
         (lambda: byzflow.RobustServer(f=1, trusted_nodes="Graz"), ArgumentError, "list of senders"),
         (lambda: byzflow.RobustServer(f=1, sizes=[1, 2]), ArgumentError, "map senders"),
         (lambda: byzflow.RobustServer(f=1, audit_file="audit.csv"), SpecError, ".jsonl"),
-        (lambda: byzflow.RobustServer(f=1).aggregate([torch.ones(1)] * 3), ArgumentError, "mapping"),
-        (lambda: byzflow.RobustServer(f=1).aggregate({(1, 2): torch.ones(1)}), ArgumentError, "an int or a str"),
+        (lambda: byzflow.RobustServer(f=1).aggregate([torch.ones(1)] * 3, start=0), ArgumentError, "mapping"),
+        (
+            lambda: byzflow.RobustServer(f=1).aggregate({(1, 2): torch.ones(1)}, start=0),
+            ArgumentError,
+            "an int or a str",
+        ),
     ],
 )
 def test_a_mistake_is_refused(call, error, words):
@@ -188,7 +194,7 @@ def test_a_trusted_sender_counts_whole_and_leaves_the_f_places_to_attackers(serv
 
 def test_a_trusted_sender_widens_no_bound():
     updates = draw_updates(0, scales={"Zug": 15, "Lyon": 15})
-    value = byzflow.RobustServer(f=1, trusted_nodes=["Zug"]).aggregate(updates).value
+    value = byzflow.RobustServer(f=1, trusted_nodes=["Zug"]).aggregate(updates, start=0).value
     others = value["weight"] - updates["Zug"]["weight"] / len(SITES)
     assert others.mean() < 1.5
 
@@ -209,7 +215,7 @@ def test_an_array_that_only_f_senders_train_is_named_once_unless_they_are_truste
     server = byzflow.RobustServer(f=2, trusted_nodes=trusted)
     for round in range(12):
         updates = draw_updates(round)
-        outcome = server.aggregate({s: u | {"head": u["bias"] * (s in SITES[:2])} for s, u in updates.items()})
+        outcome = server.aggregate({s: u | {"head": u["bias"] * (s in SITES[:2])} for s, u in updates.items()}, start=0)
     assert bool(outcome.value["head"].any()) == bool(trusted)
     assert caplog.text.count("not learn head") == (not trusted)
     assert ("Leeds" in caplog.text and "trusted_nodes" in caplog.text) == (not trusted)
@@ -226,7 +232,7 @@ def test_a_sender_that_turns_from_opposed_to_unrelated_stays_excluded(aggregator
     for round in range(4, 30):
         updates = draw_updates(round)
         updates["Lyon"] = {name: array - 0.95 for name, array in updates["Lyon"].items()}
-        outcome = server.aggregate(updates)
+        outcome = server.aggregate(updates, start=0)
     assert ("Lyon" in outcome.excluded) == is_excluded
     assert not run_rounds(server, range(30, 40))[-1].excluded
 
@@ -243,7 +249,7 @@ def reverse_bias(updates, sender):
 def test_validation_remembers_steady_small_harm():
     server = byzflow.RobustServer(f=2, server_loss=compute_loss)
     for round in range(10):
-        outcome = server.aggregate(reverse_bias(draw_updates(round), "Lyon"))
+        outcome = server.aggregate(reverse_bias(draw_updates(round), "Lyon"), start=0)
     assert list(outcome.excluded) == ["Lyon"]
     assert "raised the validation loss" in str(byzflow.make_verdict(server))
     assert not run_rounds(server, range(10, 25))[-1].excluded
@@ -255,7 +261,7 @@ def test_the_senders_of_a_large_round_take_turns():
     server = byzflow.RobustServer(f=20, server_loss=lambda step: calls.append(1) or compute_loss(step))
     for round in range(10):
         calls.clear()
-        outcome = server.aggregate(reverse_bias(draw_updates(round, range(100)), 97))
+        outcome = server.aggregate(reverse_bias(draw_updates(round, range(100)), 97), start=0)
         assert 18 < len(calls) <= 30
     assert list(outcome.excluded) == [97]
 
@@ -275,33 +281,36 @@ def test_a_constant_loss_excludes_nobody(loss):
     [{}, {"trusted_nodes": [0]}, {"server_loss": lambda step: step.square().sum(), "max_validated": 3}],
     ids=["default", "trust", "validation"],
 )
-def test_fewer_than_three_senders_get_the_mean_until_a_third_joins(count, resumes, options, caplog):
+def test_fewer_than_three_senders_are_refused_until_a_third_joins(count, resumes, options):
     server = byzflow.RobustServer(**options)
 
     def aggregate(*values):
         nonlocal server
-        value = server.aggregate({sender: torch.full((4,), value) for sender, value in enumerate(values)}).value
+        value = server.aggregate(
+            {sender: torch.full((4,), value) for sender, value in enumerate(values)}, start=0
+        ).value
         if resumes:
             state, server = server.state_dict(), byzflow.RobustServer(**options)
             server.load_state_dict(state)
         return value[0].item()
 
-    for _ in range(2):
-        assert aggregate(*[1.0, 99.0][:count]) == [1, 50][count - 1]
-    assert "no faulty one is tolerated" in caplog.text
+    before = server.state_dict()["tree"]
+    with pytest.raises(RowsError, match=f"got {count}: .*f=1.*f=0"):
+        aggregate(*[1.0, 99.0][:count])
+    assert server.state_dict()["tree"] == before
     assert abs(aggregate(1.0, 999.0, 1.0)) < 5
     assert abs(aggregate(1.0, 999.0)) < 5  # a dropout does not lower f
 
 
 def test_two_answers_of_three_members_or_with_a_given_f_stay_protected():
     updates = {0: torch.ones(4), 1: torch.full((4,), 999.0)}
-    assert byzflow.RobustServer().aggregate(updates | {2: None}).value.max() < 5
-    assert byzflow.RobustServer(f=1).aggregate(updates).value.max() < 5
+    assert byzflow.RobustServer().aggregate(updates | {2: None}, start=0).value.max() < 5
+    assert byzflow.RobustServer(f=1).aggregate(updates, start=0).value.max() < 5
 
 
-def test_two_senders_keep_their_sizes_and_a_named_rule():
+def test_two_senders_with_f_0_keep_their_sizes_and_a_named_rule():
     updates = {0: torch.zeros(1), 1: torch.full((1,), 4.0)}
-    assert byzflow.RobustServer(sizes={0: 1, 1: 3}).aggregate(updates).value == 3
-    assert byzflow.RobustServer("trimmed_mean").aggregate(updates).value == 2
+    assert byzflow.RobustServer(f=0, sizes={0: 1, 1: 3}).aggregate(updates, start=0).value == 3
+    assert byzflow.RobustServer("trimmed_mean", f=0).aggregate(updates).value == 2
     with pytest.raises(RowsError, match="needs 3 senders"):
         byzflow.RobustServer("krum").aggregate(updates)

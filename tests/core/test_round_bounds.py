@@ -50,7 +50,7 @@ UPDATE = {"weight": torch.ones(2), "running_var": torch.ones(1)}
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_an_update_of_another_form_is_rejected_with_its_reason(update, reason):
-    outcome = byzflow.RobustServer("median", 1).aggregate({0: update, 1: UPDATE, 2: UPDATE})
+    outcome = byzflow.RobustServer("median", 1).aggregate({0: update, 1: UPDATE, 2: UPDATE}, start=0)
     assert outcome.value["weight"].tolist() == [1, 1]
     assert list(outcome.rejected) == ([0] if reason else [])
     assert reason in outcome.rejected.get(0, "")
@@ -68,15 +68,19 @@ def test_an_update_of_another_form_is_rejected_with_its_reason(update, reason):
 )
 def test_a_tensor_whose_numbers_cannot_be_read_is_rejected(make_array):
     update = UPDATE | {"counts": torch.ones(2, dtype=torch.uint8)}
-    outcome = byzflow.RobustServer("median", 1).aggregate({0: update | {"counts": make_array()}, 1: update, 2: update})
+    outcome = byzflow.RobustServer("median", 1).aggregate(
+        {0: update | {"counts": make_array()}, 1: update, 2: update}, start=0
+    )
     assert "dense array of real numbers" in outcome.rejected[0]
 
 
 def test_the_first_form_needs_more_than_f_senders_and_then_stays():
     server = byzflow.RobustServer("median", 2)
     with pytest.raises(RowsError, match="more than f=2 senders"):
-        server.aggregate({0: UPDATE, 1: UPDATE, 2: torch.ones(1), 3: None, 4: None})
-    assert server.aggregate({0: UPDATE, 1: UPDATE, 2: UPDATE, 3: torch.ones(1), 4: None}).rejected.keys() == {3}
+        server.aggregate({0: UPDATE, 1: UPDATE, 2: torch.ones(1), 3: None, 4: None}, start=0)
+    assert server.aggregate({0: UPDATE, 1: UPDATE, 2: UPDATE, 3: torch.ones(1), 4: None}, start=0).rejected.keys() == {
+        3
+    }
     with pytest.raises(ArgumentError, match="another model"):
         server.aggregate(dict.fromkeys(range(5), torch.ones(1)), start=torch.ones(1))
 

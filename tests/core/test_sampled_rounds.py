@@ -130,15 +130,15 @@ def test_auto_treats_a_dropped_update_as_missing(absent, monkeypatch):
     )
     for rows in np.random.default_rng(0).normal(1, 0.5, (6, 5, 40)):
         updates = dict(enumerate(rows)) | absent
-        expected = plain.aggregate(updates | {1: None})
-        np.testing.assert_allclose(filtered.aggregate(updates | {1: 6 * rows[1]}).value, expected.value)
-    assert 1 not in filtered.aggregate(updates | {1: 6 * rows[1]}).excluded
+        expected = plain.aggregate(updates | {1: None}, start=0)
+        np.testing.assert_allclose(filtered.aggregate(updates | {1: 6 * rows[1]}, start=0).value, expected.value)
+    assert 1 not in filtered.aggregate(updates | {1: 6 * rows[1]}, start=0).excluded
 
 
 def test_the_verdict_reports_the_stage_that_dropped_a_client():
     server = byzflow.RobustServer(DropLarge() >> byzflow.parse("mean"))
     for rows in np.random.default_rng(0).normal(4, 0.5, (6, 5, 40)):
-        server.aggregate(dict(enumerate(rows)) | {1: 2 * rows[1]})
+        server.aggregate(dict(enumerate(rows)) | {1: 2 * rows[1]}, start=0)
     assert "node 1: not used in 6 of 6 rounds. Evidence: drop_large dropped" in str(byzflow.make_verdict(server))
 
 

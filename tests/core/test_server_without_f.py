@@ -75,7 +75,7 @@ def test_an_opposed_client_stays_out_once_its_harm_is_within_the_allowance():
     for _ in range(12):
         updates = random.normal(1, 0.5, (5, 50))
         updates[0] *= -1
-        outcome = server.aggregate(dict(enumerate(updates)))
+        outcome = server.aggregate(dict(enumerate(updates)), start=0)
         losses.append(1.0)
     assert outcome.weights[0] == 0
     assert list(outcome.suspects) == [0]
@@ -98,7 +98,7 @@ def test_the_bound_with_f_follows_the_actual_attackers_even_if_the_loss_favours_
         updates = np.zeros((10, 40))
         updates[:attackers, :20] = scale * random.uniform(1, 2, (attackers, 20))
         updates[attackers:, 20:] = random.normal(1, 0.1, (10 - attackers, 20))
-        value = server.aggregate(dict(enumerate(updates)) | dict.fromkeys(range(10 - absent, 10))).value
+        value = server.aggregate(dict(enumerate(updates)) | dict.fromkeys(range(10 - absent, 10)), start=0).value
         n = max(10 - absent, 9)
         for order in 1, 2, np.inf:
             largest = np.linalg.norm(updates[attackers : 10 - absent], order, axis=1).max()
@@ -119,7 +119,7 @@ def test_f_follows_the_asked_senders_and_the_log_says_so(caplog):
     caplog.set_level("INFO", "byzflow")
     server = byzflow.RobustServer(server_loss=lambda step: (step - 1).square().sum())
     for asked, replies in (10, 10), (10, 6), (5, 5):
-        server.aggregate(dict.fromkeys(range(asked)) | dict.fromkeys(range(replies), torch.ones(3)))
+        server.aggregate(dict.fromkeys(range(asked)) | dict.fromkeys(range(replies), torch.ones(3)), start=0)
     lines = [line for line in caplog.messages if "any minority" in line]
     assert [line.partition("up to ")[2][:9] for line in lines] == ["f=4 of 10", "f=2 of 5 "]
 
@@ -141,7 +141,7 @@ def test_a_run_of_0_7_takes_todays_rule_and_tolerates_any_minority(caplog):
     server.load_state_dict(torch.load(STATE_OF_0_7, weights_only=True))
     assert re.search("used validated_mean.* continues with vetted_mean", caplog.messages[-1])
     updates = dict.fromkeys(range(9), torch.ones(2)) | dict.fromkeys(range(4), torch.full((2,), 1e6))
-    assert server.aggregate(updates).value.max() <= 1.5
+    assert server.aggregate(updates, start=0).value.max() <= 1.5
     assert "f=4 of 9" in caplog.text
 
 
@@ -150,7 +150,7 @@ def test_mistakes_are_refused():
         byzflow.RobustServer("nnm(f=2) | auto", server_loss=torch.sum)
     server = byzflow.RobustServer(server_loss=torch.sum, sizes=dict.fromkeys("abc", 1))
     with pytest.raises(RowsError, match=r"needs 3.*got 2"):
-        server.aggregate(dict.fromkeys("ab", torch.ones(2)))
+        server.aggregate(dict.fromkeys("ab", torch.ones(2)), start=0)
 
 
 @pytest.mark.slow
@@ -166,7 +166,7 @@ def test_an_update_of_usual_norm_must_lower_the_loss(spec, length, is_excluded):
     for updates in np.random.default_rng(0).normal(1, 0.3, (6, 5, 200)):
         updates[0] *= length
         updates[0, :10] = 0.1
-        outcome = server.aggregate(dict(enumerate(updates)))
+        outcome = server.aggregate(dict(enumerate(updates)), start=0)
     assert (0 in outcome.excluded) == is_excluded
 
 

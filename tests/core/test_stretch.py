@@ -21,8 +21,8 @@ def make_updates(lengths, seed=0):
 
 def test_the_step_has_the_length_of_the_mean_and_no_share_changes():
     updates = make_updates([10, 10, 1, 1, 1])
-    stretched = byzflow.RobustServer(server_loss=compute_quadratic_loss).aggregate(updates).value
-    clipped = byzflow.RobustServer(f=2, server_loss=compute_quadratic_loss).aggregate(updates).value
+    stretched = byzflow.RobustServer(server_loss=compute_quadratic_loss).aggregate(updates, start=0).value
+    clipped = byzflow.RobustServer(f=2, server_loss=compute_quadratic_loss).aggregate(updates, start=0).value
     assert stretched.mean() == pytest.approx(4.6, rel=0.03)
     assert clipped.mean() < 1.5
     assert stretched / stretched.mean() == pytest.approx(clipped / clipped.mean())
@@ -33,7 +33,7 @@ def test_a_longer_step_with_a_worse_loss_is_not_taken(long_loss):
     server = byzflow.RobustServer(
         server_loss=lambda step: compute_quadratic_loss(step) if step.mean() < 2 else long_loss
     )
-    assert 1 < server.aggregate(make_updates([10, 10, 1, 1, 1])).value.mean() < 1.5
+    assert 1 < server.aggregate(make_updates([10, 10, 1, 1, 1]), start=0).value.mean() < 1.5
 
 
 @pytest.mark.sweep(quick=2)
@@ -43,12 +43,12 @@ def test_the_bound_holds_even_if_the_loss_favours_the_attackers(attackers, hones
     random = np.random.default_rng(attackers)
     server = byzflow.RobustServer(server_loss=lambda step: 1000 - step[:20].sum())
     honest = np.hstack([np.zeros(20), np.ones(20)])
-    server.aggregate(dict.fromkeys(range(10), honest))
+    server.aggregate(dict.fromkeys(range(10), honest), start=0)
     shares = []
     for scale in 1, 15, 15, 1e3, 1e30:
         updates = dict.fromkeys(range(10)) | dict.fromkeys(range(4, 4 + honest_replies), honest)
         updates |= {sender: scale * random.uniform(1, 1.1, 40) * (1 - honest) for sender in range(attackers)}
-        value = server.aggregate(updates).value
+        value = server.aggregate(updates, start=0).value
         bound = 9 * attackers / (max(attackers + honest_replies, 9) - 4)
         shares += [np.linalg.norm(value[:20], order) / np.linalg.norm(honest, order) / bound for order in NORM_ORDERS]
     assert 1 / 6 < max(shares) <= 1 + 1e-9
@@ -57,10 +57,12 @@ def test_the_bound_holds_even_if_the_loss_favours_the_attackers(attackers, hones
 @pytest.mark.parametrize(("f", "length", "step"), [(None, 1, 1), (None, -1, 0), (3, 1, 0)])
 def test_a_minority_moves_the_model_only_without_f_and_if_the_loss_falls(f, length, step):
     first = byzflow.RobustServer(server_loss=compute_quadratic_loss)
-    first.aggregate(make_updates([1] * 7))
+    first.aggregate(make_updates([1] * 7), start=0)
     resumed = byzflow.RobustServer(f=f, server_loss=compute_quadratic_loss)
     resumed.load_state_dict(first.state_dict())
-    assert resumed.aggregate(make_updates([length] * 2 + [0] * 5)).value.mean() == pytest.approx(step, rel=0.03)
+    assert resumed.aggregate(make_updates([length] * 2 + [0] * 5), start=0).value.mean() == pytest.approx(
+        step, rel=0.03
+    )
 
 
 def test_nothing_moves_before_a_round_has_had_a_majority():
@@ -70,8 +72,8 @@ def test_nothing_moves_before_a_round_has_had_a_majority():
 
 def test_a_trusted_sender_still_counts_if_the_minority_raises_the_loss():
     server = byzflow.RobustServer(server_loss=compute_quadratic_loss, trusted_nodes=[0])
-    server.aggregate(make_updates([1] * 7))
-    weights = server.aggregate(make_updates([1, -1, -1, 0, 0, 0, 0])).weights
+    server.aggregate(make_updates([1] * 7), start=0)
+    weights = server.aggregate(make_updates([1, -1, -1, 0, 0, 0, 0]), start=0).weights
     assert weights == pytest.approx({0: 0.25, 1: 0, 2: 0})
 
 
@@ -103,5 +105,5 @@ def test_the_calls_of_the_loss_are_limited(clients, first_round, max_calls):
     server = byzflow.RobustServer(server_loss=compute_loss_and_count_call)
     for seed in range(8):
         calls.append(0)
-        server.aggregate(make_updates([10] * 3 + [1] * (clients - 3), seed))
+        server.aggregate(make_updates([10] * 3 + [1] * (clients - 3), seed), start=0)
     assert max(calls[first_round:]) <= max_calls

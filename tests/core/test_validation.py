@@ -42,7 +42,7 @@ class QuadraticTraining:
             updates = (0.2 * (self.targets - self.model)).to(self.model)
             if self.onset is not None and self.round >= self.onset:
                 updates[0, :40] = -0.2 * self.truth[:40]
-            self.model = self.model + self.server.aggregate(dict(enumerate(updates))).value
+            self.model = self.model + self.server.aggregate(dict(enumerate(updates)), start=0).value
             self.round += 1
         return byzflow.make_verdict(self.server)
 

@@ -1,4 +1,4 @@
-"""`RobustServer` and `aggregate` with whole models, and with gradients that look like them."""
+"""`RobustServer` and `aggregate` with whole models, and with differences."""
 
 from copy import deepcopy
 
@@ -8,13 +8,12 @@ import torch
 from torch import nn
 
 import byzflow
-from byzflow.aggregation.whole_models import SAMPLE_COORDINATES
 from byzflow.errors import ArgumentError, RowsError
 
 pytestmark = pytest.mark.medium
 
 
-def train_with_robust_server(sends, validates=False, dtype=torch.float32, resumes=False, aggregator="auto"):
+def train_with_robust_server(sends, validates=False, dtype=torch.float32, resumes=False):
     """Return the last model. The loss overwrites the network, whose own tensors are passed as `start`."""
     torch.manual_seed(0)
     net = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Linear(8, 1)).to(dtype)
@@ -30,7 +29,7 @@ def train_with_robust_server(sends, validates=False, dtype=torch.float32, resume
         net.load_state_dict(to_model(value))
         return measure_error(net.eval(), 5)
 
-    options = {"aggregator": aggregator, "f": 1, "server_loss": compute_loss if validates else None}
+    options = {"f": 1, "server_loss": compute_loss if validates else None}
     server = byzflow.RobustServer(**options)
     for _ in range(6):
         old, models = deepcopy(net.state_dict()), {}
@@ -43,7 +42,7 @@ def train_with_robust_server(sends, validates=False, dtype=torch.float32, resume
             if sends == "differences":
                 models[site] = {name: models[site][name] - old[name] for name in old}
         before = deepcopy(models)
-        outcome = server.aggregate(models, start=net.state_dict() if sends == "start" else None)
+        outcome = server.aggregate(models, start=net.state_dict() if sends == "start" else 0)
         torch.testing.assert_close(models, before, rtol=0, atol=0)
         net.load_state_dict(to_model(outcome.value))
         if resumes:
@@ -56,7 +55,7 @@ def train_with_robust_server(sends, validates=False, dtype=torch.float32, resume
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("validates", [False, True])
 @pytest.mark.parametrize("resumes", [False, True])
-def test_models_with_their_start_give_the_result_of_differences(dtype, validates, resumes, caplog):
+def test_models_with_their_start_give_the_result_of_differences(dtype, validates, resumes):
     model = train_with_robust_server("start", validates, dtype, resumes)
     torch.testing.assert_close(
         model,
@@ -65,20 +64,34 @@ def test_models_with_their_start_give_the_result_of_differences(dtype, validates
         atol=torch.finfo(dtype).eps,
     )
     assert model["1.num_batches_tracked"] == 6
-    assert "whole models" not in caplog.text
 
 
-@pytest.mark.parametrize("validates", [False, True])
-def test_models_without_their_start_end_near_those_with_it(validates, caplog):
-    model = train_with_robust_server("models", validates)
-    torch.testing.assert_close(model, train_with_robust_server("start", validates), rtol=0, atol=0.02)
-    torch.testing.assert_close(model, train_with_robust_server("models", validates, resumes=True), rtol=0, atol=0)
-    assert "whole models" not in caplog.text
+@pytest.mark.parametrize("options", [{}, {"f": 0}, {"aggregator": "nnm | auto"}, {"server_loss": torch.sum}], ids=str)
+def test_auto_needs_the_start(options):
+    with pytest.raises(ArgumentError, match=r"start=model.*start=0"):
+        byzflow.RobustServer(**options).aggregate(dict.fromkeys(range(5), torch.ones(2)))
 
 
-def test_a_named_rule_keeps_its_origin_and_warns_once(caplog):
-    train_with_robust_server("models", aggregator="clamped_mean")
-    assert caplog.text.count("start=model") == 1
+@pytest.mark.parametrize("fault", [None, torch.full((2,), torch.nan), "text"], ids=["missing", "NaN", "malformed"])
+@pytest.mark.parametrize("usable", [0, 1, 2])
+def test_a_named_rule_without_the_start_pads_no_round_with_zeros(usable, fault):
+    server = byzflow.RobustServer("trimmed_mean")
+    models = dict.fromkeys(range(5), torch.ones(2))
+    assert server.aggregate(models | {4: fault}).value.tolist() == [1, 1]
+    before = server.state_dict()["tree"]
+    few = models | dict.fromkeys(range(usable, 6), fault)
+    with pytest.raises(RowsError, match=r"start=model.*start=0"):
+        server.aggregate(few)
+    assert server.state_dict()["tree"] == before
+    assert not server.aggregate(few, start=0).value.any()
+
+
+def test_a_missing_large_site_shrinks_no_model():
+    server = byzflow.RobustServer("median", f=1, sizes={0: 100, 1: 10})
+    models = dict.fromkeys(range(5), torch.ones(2))
+    assert server.aggregate(models | {4: None}).value.tolist() == pytest.approx([1, 1])
+    with pytest.raises(RowsError, match=r"large site 0.*start=model"):
+        server.aggregate(models | {0: None})
 
 
 def draw_models(random, start, step):
@@ -123,76 +136,7 @@ def test_attackers_that_are_left_as_the_majority_do_not_choose_the_origin():
     hidden[1] = 1e6  # the sample lacks this coordinate
     updates = [honest, hidden, hidden, None, None]
     assert byzflow.aggregate("auto", updates, f=2, nonfinite="vote").max() < 200
-    assert byzflow.RobustServer(f=2).aggregate(dict(enumerate(updates))).value.max() < 200
-
-
-def test_more_gross_faults_than_f_do_not_hide_the_models():
-    random, server = np.random.default_rng(0), byzflow.RobustServer()
-    model = random.normal(size=100)
-    for _ in range(4):
-        models = draw_models(random, model, 0.01)
-        models[:4] = random.normal(size=(4, 100))
-        model = server.aggregate(dict(enumerate(models))).value
-        assert abs(model - models[4:].mean(0)).max() < 0.05
-
-
-@pytest.mark.parametrize("rounds", [0, 1, 4])
-def test_missing_senders_do_not_shrink_whole_models(rounds):
-    random, server = np.random.default_rng(0), byzflow.RobustServer(f=2)
-    model = random.normal(size=100)
-    for _ in range(rounds):
-        value = server.aggregate(dict(enumerate(draw_models(random, model, 0.01)))).value
-        model = value.copy()
-        value[:] = 0  # the app may change it
-    few = dict.fromkeys(range(10)) | dict(enumerate(draw_models(random, model, 0.01)[:3]))
-    value = server.aggregate(few).value
-    assert abs(value - model).max() < 0.05
-    if rounds == 4:
-        np.testing.assert_array_equal(server.aggregate(dict.fromkeys(range(10))).value, value)
-    else:
-        with pytest.raises(RowsError, match="start=model"):
-            server.aggregate(dict.fromkeys(range(10)))
-
-
-COURSES = {
-    "constant": lambda first, second, round: first,
-    "shrinking": lambda first, second, round: 0.9**round * first,
-    "turning": lambda first, second, round: np.cos(round / 10) * first + np.sin(round / 10) * second,
-    "reversing": lambda first, second, round: first if round < 10 else -first,
-}
-ATTACKS = {
-    "none": lambda own, last, push: own,
-    "reversed": lambda own, last, push: -4 * own,
-    "stale": lambda own, last, push: last,
-    "steady push": lambda own, last, push: own + push * np.linalg.norm(own - last),
-}
-
-
-@pytest.mark.sweep(quick=0, ci=8)
-@pytest.mark.parametrize("course", COURSES.values(), ids=COURSES)
-@pytest.mark.parametrize("attack", ATTACKS.values(), ids=ATTACKS)
-@pytest.mark.parametrize("noise", [0.01, 0.2])
-def test_gradients_that_look_like_models_keep_their_mean(course, attack, noise, caplog):
-    random, server = np.random.default_rng(0), byzflow.RobustServer()
-    first, second, push = random.normal(size=(3, 200))
-    last = np.zeros(200)
-    for round in range(20):
-        gradients = course(first, second, round) * random.normal(1, noise, (10, 200))
-        gradients[:2] = attack(gradients[0], last, 2 * push / np.linalg.norm(push))
-        outcome = server.aggregate(dict(enumerate(gradients)))
-        last, honest = outcome.value, gradients[2:].mean(0)
-        if round not in (0, 10):  # there, the last result is far, and so is an attacker that starts from it
-            assert np.linalg.norm(last - honest) < (0.05 + noise / 2) * np.linalg.norm(honest)
-        assert {*outcome.excluded, *outcome.suspects} <= {0, 1}
-    assert "whole models" not in caplog.text
-
-
-@pytest.mark.parametrize("decay", [1.0, 0.95])
-def test_missing_senders_of_gradients_that_agree_count_as_zero(decay):
-    random, server = np.random.default_rng(0), byzflow.RobustServer(f=1)
-    for round in range(30):
-        server.aggregate(dict(enumerate(decay**round * random.normal(1, 0.01, (5, 100)))))
-    assert not server.aggregate(dict.fromkeys(range(5))).value.any()
+    assert byzflow.RobustServer(f=2).aggregate(dict(enumerate(updates)), start=0).value.max() < 200
 
 
 @pytest.mark.parametrize("convert", [np.array, torch.tensor])
@@ -213,65 +157,20 @@ def test_a_wrong_start_is_an_error():
     server, models = byzflow.RobustServer(f=1), dict.fromkeys(range(3), torch.ones(2))
     with pytest.raises(ArgumentError, match="state_dict"):
         server.aggregate(models, start=nn.Linear(1, 1))
+    with pytest.raises(ArgumentError, match="or 0"):
+        server.aggregate(models, start=1)
     server.aggregate(models, start=torch.zeros(2))
     with pytest.raises(ArgumentError, match="one RobustServer for each"):
         server.aggregate(models, start=torch.zeros(3))
 
 
-@pytest.mark.parametrize("decay", [1.0, 0.95])
-@pytest.mark.parametrize("minority", [2, 3])
-def test_a_healthy_minority_beside_gradients_that_agree_keeps_its_share(decay, minority):
-    random, server = np.random.default_rng(0), byzflow.RobustServer()
-    common, own = random.normal(size=(2, 300))
-    for round in range(12):
-        gradients = common + 0.01 * random.normal(size=(10, 300))
-        gradients[:minority] += 0.5 * own
-        outcome = server.aggregate(dict(enumerate(decay**round * gradients)))
-    np.testing.assert_allclose(outcome.value, decay**round * gradients.mean(0), atol=0.01)
-    assert not byzflow.make_verdict(server).findings
-
-
-@pytest.mark.parametrize("size", [300, 20_000])
-def test_attackers_that_make_models_look_like_gradients_get_one_step(size):
-    """Their small pushes alternate, as noise does. Then they pull the model to zero, except on a regular sample."""
-    random, server = np.random.default_rng(0), byzflow.RobustServer()
-    first, push = random.normal(size=(2, size))
-    factors = np.full(size, 0.1)
-    if size > SAMPLE_COORDINATES:
-        factors[np.arange(SAMPLE_COORDINATES) * size // SAMPLE_COORDINATES] = 1
-    model, norms = first, []
-    for round in range(14):
-        models = draw_models(random, model, 0.0)
-        models[:2] = model + (-1) ** round * 0.015 * push if round < 6 else factors * model
-        model = server.aggregate(dict(enumerate(models))).value
-        norms.append(np.linalg.norm(model) / np.linalg.norm(first))
-    assert norms[6] < 0.97  # the known limit
-    assert norms[-1] > 0.98 * norms[6] > 0.75
-
-
-@pytest.mark.parametrize("is_flat", [False, True])
-def test_a_small_head_beside_a_frozen_backbone_is_protected(is_flat):
-    random, server = np.random.default_rng(0), byzflow.RobustServer()
-    backbone, first = random.normal(size=100_000), random.normal(size=40)
-    head = first
-    for round in range(8):
-        heads = draw_models(random, head, 0.01)
-        if round >= 4:
-            heads[:2] = head - 0.4
-        models = [np.concatenate([backbone, own]) if is_flat else [backbone, own] for own in heads]
-        outcome = server.aggregate(dict(enumerate(models)))
-        head = outcome.value[-40:] if is_flat else outcome.value[1]
-    np.testing.assert_allclose(head, first + 0.08, atol=0.04)
-    assert set(outcome.excluded) == {0, 1}
-
-
-def test_drifting_gradients_that_agree_loosely_are_measured_from_zero():
+def test_drifting_gradients_that_agree_closely_are_measured_from_zero():
     random = np.random.default_rng(0)
-    guessing, knowing = byzflow.RobustServer(), byzflow.RobustServer()
+    with_number, with_array = byzflow.RobustServer(), byzflow.RobustServer()
     first, second = random.normal(size=(2, 200))
-    biases = 0.4 * random.normal(size=(5, 200))
+    biases = 0.05 * random.normal(size=(5, 200))
     for round in range(8):
-        gradients = dict(enumerate(COURSES["turning"](first, second, round) + biases - biases.mean(0)))
-        expected = knowing.aggregate(gradients, start=np.zeros(200)).value
-        np.testing.assert_allclose(guessing.aggregate(gradients).value, expected, atol=1e-12)
-    assert not guessing.aggregate(dict.fromkeys(range(5))).value.any()
+        gradients = dict(enumerate(np.cos(round / 10) * first + np.sin(round / 10) * second + biases))
+        expected = with_array.aggregate(gradients, start=np.zeros(200)).value
+        np.testing.assert_allclose(with_number.aggregate(gradients, start=0).value, expected, atol=1e-12)
+    assert not with_number.aggregate(dict.fromkeys(range(5)), start=0).value.any()

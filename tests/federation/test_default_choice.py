@@ -98,7 +98,7 @@ def test_a_given_f_is_a_floor(spec):
     server = byzflow.RobustServer(spec, None if "f=" in spec else 1)
     for _ in range(3):
         updates = {site: {"w": (-30 if site < 4 else 1) * (1 + 0.1 * torch.randn(8, 8))} for site in range(10)}
-        assert server.aggregate(updates).value["w"].mean() == pytest.approx(1, abs=0.2)
+        assert server.aggregate(updates, start=0).value["w"].mean() == pytest.approx(1, abs=0.2)
 
 
 @pytest.mark.parametrize(("faulty", "used_f"), [(0, 1), (1, 1), (4, 4)])
@@ -106,7 +106,9 @@ def test_a_given_f_is_a_floor_with_validation_data(faulty, used_f):
     fixed_rule = ADVISED["validated"].replace(", raise_f=true", "")
     updates = {site: (-30 if site < faulty else 1) * (1 + 0.1 * torch.randn(64)) for site in range(10)}
     result, expected = (
-        byzflow.RobustServer(*arguments, server_loss=lambda step: (step - 2).square().mean()).aggregate(updates).value
+        byzflow.RobustServer(*arguments, server_loss=lambda step: (step - 2).square().mean())
+        .aggregate(updates, start=0)
+        .value
         for arguments in (("auto", 1), (fixed_rule, used_f))
     )
     assert torch.equal(result, expected)
@@ -123,9 +125,9 @@ def test_krum_never_lowers_the_fifth():
 
 def test_krum_keeps_training_when_a_sixth_member_raises_its_f():
     server = byzflow.RobustServer("krum")
-    server.aggregate(dict.fromkeys(range(5), torch.ones(3)))
+    server.aggregate(dict.fromkeys(range(5), torch.ones(3)), start=0)
     attacked = dict.fromkeys(range(6), torch.ones(3)) | {0: torch.full((3,), -1e3), 1: torch.full((3,), -1e3)}
-    assert server.aggregate(attacked).value.tolist() == [1, 1, 1]
+    assert server.aggregate(attacked, start=0).value.tolist() == [1, 1, 1]
     strategy = Robust(FedAvg(), "krum")
     for count in (5, 6):
         run_strategy(strategy, make_grid(count), rounds=1)
@@ -134,9 +136,9 @@ def test_krum_keeps_training_when_a_sixth_member_raises_its_f():
 
 def test_dropouts_hand_no_median_to_an_attacker():
     server = byzflow.RobustServer("median")
-    server.aggregate(dict.fromkeys(range(5), torch.ones(3)))
+    server.aggregate(dict.fromkeys(range(5), torch.ones(3)), start=0)
     updates = dict.fromkeys(range(5)) | {0: torch.ones(3), 1: torch.full((3,), 1e6)}
-    assert server.aggregate(updates).value.tolist() == [1, 1, 1]
+    assert server.aggregate(updates, start=0).value.tolist() == [1, 1, 1]
 
 
 def test_a_sample_gets_as_much_more_than_its_fifth_as_the_rule_allows():
@@ -164,7 +166,7 @@ def test_a_state_of_a_median_without_f_loads():
     state = byzflow.RobustServer("median", f=0).state_dict()
     server = byzflow.RobustServer("median")
     server.load_state_dict(state | {"tree": state["tree"].replace("median(f=0)", "median")})
-    assert server.aggregate(dict.fromkeys(range(3), torch.ones(2))).value.tolist() == [1, 1]
+    assert server.aggregate(dict.fromkeys(range(3), torch.ones(2)), start=0).value.tolist() == [1, 1]
 
 
 def test_a_stored_server_that_named_no_aggregator_continues_with_auto():
@@ -174,7 +176,7 @@ def test_a_stored_server_that_named_no_aggregator_continues_with_auto():
     resumed.load_state_dict(earlier.state_dict())
     for server in resumed, pickle.loads(pickle.dumps(earlier)):
         assert repr(server) == repr(byzflow.RobustServer(f=1))
-        assert server.aggregate(dict.fromkeys(range(3), torch.ones(2))).value.tolist() == [1, 1]
+        assert server.aggregate(dict.fromkeys(range(3), torch.ones(2)), start=0).value.tolist() == [1, 1]
 
 
 def test_a_pickled_server_takes_todays_rule_and_keeps_its_exclusions(monkeypatch, caplog):
@@ -185,12 +187,12 @@ def test_a_pickled_server_takes_todays_rule_and_keeps_its_exclusions(monkeypatch
         patch_auto_rule(patch, "server", "screened_mean(readmission=0.5, damp_drift=true)")
         server = byzflow.RobustServer(f=1)
         for _ in range(5):
-            server.aggregate(make_updates())
+            server.aggregate(make_updates(), start=0)
         stored = pickle.dumps(server)
     with caplog.at_level("INFO", "byzflow"):
         loaded = pickle.loads(pickle.dumps(pickle.loads(stored)))
     assert caplog.text.count(f"continues with {format_rule('server', 1)}") == 1
-    assert list(loaded.aggregate(make_updates()).excluded) == [0]
+    assert list(loaded.aggregate(make_updates(), start=0).excluded) == [0]
 
 
 def test_a_run_of_0_15_without_aggregation_keeps_its_model_and_exchange(tmp_path, caplog):

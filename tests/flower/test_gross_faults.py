@@ -103,7 +103,7 @@ def test_declared_sizes_excuse_any_norm_that_they_explain():
     sizes = {site: 40 if site < 3 else 1 for site in range(10)}
     random = np.random.default_rng(0)
     updates = {site: size * random.normal(size=D) for site, size in sizes.items()}
-    assert not byzflow.RobustServer(sizes=sizes).aggregate(updates).excluded
-    assert set(byzflow.RobustServer().aggregate(updates).excluded) == {0, 1, 2}
+    assert not byzflow.RobustServer(sizes=sizes).aggregate(updates, start=0).excluded
+    assert set(byzflow.RobustServer().aggregate(updates, start=0).excluded) == {0, 1, 2}
     most_data = {site: min(size, 3) for site, size in sizes.items()}
-    assert not byzflow.RobustServer(sizes=most_data).aggregate(updates).excluded
+    assert not byzflow.RobustServer(sizes=most_data).aggregate(updates, start=0).excluded

@@ -17,8 +17,8 @@ def make_updates(n):
 @pytest.mark.parametrize("spec", ["krum", "nnm | trimmed_mean", "layerwise(rule=krum)", "nnm | auto"])
 def test_the_result_is_that_with_the_f_of_a_fifth(spec):
     updates = make_updates(11)
-    expected = byzflow.RobustServer(spec, f=3).aggregate(updates).value
-    assert torch.equal(byzflow.RobustServer(spec).aggregate(updates).value, expected)
+    expected = byzflow.RobustServer(spec, f=3).aggregate(updates, start=0).value
+    assert torch.equal(byzflow.RobustServer(spec).aggregate(updates, start=0).value, expected)
 
 
 def test_a_run_config_with_an_empty_f_drops_the_apps_loss_and_trains():
@@ -29,11 +29,13 @@ def test_a_run_config_with_an_empty_f_drops_the_apps_loss_and_trains():
 
 def test_dropouts_and_a_resume_do_not_lower_it():
     server = byzflow.RobustServer("trimmed_mean")
-    server.aggregate(make_updates(15))
+    server.aggregate(make_updates(15), start=0)
     resumed = byzflow.RobustServer("trimmed_mean")
     resumed.load_state_dict(server.state_dict())
     updates = make_updates(7)
-    assert torch.equal(resumed.aggregate(updates).value, byzflow.aggregate("trimmed_mean", [*updates.values()], f=3))
+    assert torch.equal(
+        resumed.aggregate(updates, start=0).value, byzflow.aggregate("trimmed_mean", [*updates.values()], f=3)
+    )
 
 
 def test_too_few_clients_for_any_f_end_the_run_before_training():

@@ -60,11 +60,11 @@ def test_a_resumed_server_keeps_its_f_for_fewer_senders(caplog):
     updates = dict(enumerate(1 + 0.5 * torch.randn(11, 40, generator=torch.Generator().manual_seed(0))))
     servers = byzflow.RobustServer(), byzflow.RobustServer("adaptive_mean", f=3)
     for server in servers:
-        server.aggregate(updates)
+        server.aggregate(updates, start=0)
     resumed = byzflow.RobustServer()
     resumed.load_state_dict(servers[0].state_dict())
     fewer = {site: updates[site] for site in range(5)}
-    torch.testing.assert_close(resumed.aggregate(fewer).value, servers[1].aggregate(fewer).value)
+    torch.testing.assert_close(resumed.aggregate(fewer, start=0).value, servers[1].aggregate(fewer, start=0).value)
 
 
 @pytest.mark.parametrize(

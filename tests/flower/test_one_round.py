@@ -180,7 +180,7 @@ FORMS = {
 @pytest.mark.parametrize("has_start", [False, True])
 @pytest.mark.parametrize("failure", ["silent", "malformed"])
 def test_a_resumed_server_survives_a_round_without_updates(form, has_start, failure):
-    options = {"start": FORMS[form]()} if has_start else {}
+    options = {"start": FORMS[form]() if has_start else 0}
     failed = dict.fromkeys(range(3), None if failure == "silent" else "text")
     server = byzflow.RobustServer("auto", f=1)
     with pytest.raises(RowsError, match="no update can be used"):

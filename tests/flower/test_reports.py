@@ -85,7 +85,9 @@ def test_an_own_loop_reports_a_loss_that_rises_in_its_last_round():
     error = np.ones(30)
     server = byzflow.RobustServer("auto", 1, server_loss=lambda step: np.square(error + step).mean())
     for factor in (-0.1, -0.1, 5):
-        error += server.aggregate(dict(enumerate(np.random.default_rng(0).normal(factor, 0.01, (5, 30))))).value
+        error += server.aggregate(
+            dict(enumerate(np.random.default_rng(0).normal(factor, 0.01, (5, 30)))), start=0
+        ).value
     verdict = byzflow.make_verdict(server)
     assert f"{np.square(error).mean():.3g} at the end" in verdict.checks
     assert "risen" in verdict.training["protection"]
@@ -111,7 +113,7 @@ def test_a_site_that_replies_is_not_called_missing(fault, reason, caplog):
 @pytest.mark.parametrize("rejected", [{}, {"Graz": np.full(3, np.nan)}])
 def test_an_own_loop_advises_by_the_cause_of_each_absence(rejected, caplog):
     updates = {"Leeds": np.ones(3), "Lyon": np.ones(3), "Graz": None} | rejected
-    byzflow.RobustServer(f=1).aggregate(updates)
+    byzflow.RobustServer(f=1).aggregate(updates, start=0)
     (warning,) = [line for line in list_warnings(caplog) if "no change" in line]
     assert ("Graz (" in warning) == bool(rejected)
     assert ("back" in warning) == (not rejected)
@@ -135,7 +137,7 @@ def test_an_array_that_the_others_change_slowly_is_not_called_unlearned(caplog):
     server = byzflow.RobustServer(f=1)
     rates = [1, 0.005, 0.005, 0.005, 0.005]
     for rows in 1 + np.random.default_rng(0).normal(size=(4, 5, 40)):
-        server.aggregate({k: {"backbone": rates[k] * row, "head": row} for k, row in enumerate(rows)})
+        server.aggregate({k: {"backbone": rates[k] * row, "head": row} for k, row in enumerate(rows)}, start=0)
     (warning,) = [line for line in list_warnings(caplog) if "backbone" in line]
     assert re.search("node 0 .*far more", warning)
     assert not re.search("not learn|trust", warning)
@@ -156,7 +158,7 @@ def test_an_entry_says_how_many_rounds_recorded_a_weight():
 
 def test_audit_points_to_report_for_the_file_of_another_server(tmp_path):
     file = tmp_path / "rounds.jsonl"
-    byzflow.RobustServer(f=1, audit_file=file).aggregate(dict(enumerate(np.eye(3))))
+    byzflow.RobustServer(f=1, audit_file=file).aggregate(dict(enumerate(np.eye(3))), start=0)
     result = CliRunner().invoke(group, ["audit", str(file)])
     assert result.exit_code == 2
     assert "byzflow report" in result.stderr

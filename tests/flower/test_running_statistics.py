@@ -87,7 +87,7 @@ def test_the_model_and_the_validation_loss_get_the_mean_of_healthy_sites(train_f
 
 def test_differences_give_the_same_statistics_as_models():
     updates = {site: {name: train_site(START, site)[name] - START[name] for name in START} for site in BATCHES}
-    change = RobustServer(f=1).aggregate(updates).value[MEAN]
+    change = RobustServer(f=1).aggregate(updates, start=0).value[MEAN]
     np.testing.assert_allclose(START[MEAN] + change, train_with_robust_server(train_site, 1, f=1)[MEAN])
 
 

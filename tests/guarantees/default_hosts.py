@@ -49,7 +49,9 @@ def train_robust_server(options):
     server = byzflow.RobustServer(**options)
     weights = torch.zeros(SIZE)
     for _ in range(ROUNDS):
-        weights = weights + server.aggregate({site: compute_update(weights, site) for site in range(COUNT)}).value
+        weights = (
+            weights + server.aggregate({site: compute_update(weights, site) for site in range(COUNT)}, start=0).value
+        )
     return measure_progress(weights)
 
 

@@ -233,7 +233,7 @@ def _run_server(sites, trace, folder):
         for site, model in replies.items():
             if model is not None and not has_start:
                 replies[site] = {name: np.asarray(model[name] - start[name]) for name in start}
-        outcome = server.aggregate(replies, start=start if has_start else None)
+        outcome = server.aggregate(replies, start=start if has_start else 0)
         trace.models.append(make_model(outcome.value))
         trace.weights.append(outcome.weights)
         trace.tolerances.append(server._receiver.f)

@@ -67,7 +67,7 @@ def test_weights_and_statistics_keep_their_bits(rule, dtype):
 def test_a_named_rule_keeps_its_own_result(rule):
     start, models = make_models()
     updates = {site: model - start for site, model in models.items()}
-    result = byzflow.RobustServer(rule, f=1).aggregate(updates).value
+    result = byzflow.RobustServer(rule, f=1).aggregate(updates, start=0).value
     expected = byzflow.aggregate(rule.replace("auto", "screened_mean"), list(updates.values()), f=1)
     torch.testing.assert_close(result, expected)
 
@@ -91,7 +91,7 @@ class NoisyMedian(CoordinateWise):
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_a_plugin_keeps_its_noise(is_nested):
     rule = Layerwise(rule=NoisyMedian()) if is_nested else NoisyMedian()
-    assert byzflow.RobustServer(rule).aggregate(dict.fromkeys(range(5), torch.zeros(9))).value.all()
+    assert byzflow.RobustServer(rule).aggregate(dict.fromkeys(range(5), torch.zeros(9)), start=0).value.all()
 
 
 @pytest.mark.parametrize("dtype", FLOATS)
@@ -107,8 +107,8 @@ def test_the_rule_decides_a_number_in_which_any_one_sender_differs(dtype):
 def test_a_matrix_or_a_lazily_negated_tensor_ends_no_round(make_view, rule):
     rows = np.random.default_rng(0).normal(size=(5, 3, 4))
     rows[:, 0] = 0.1
-    expected = byzflow.RobustServer(rule, f=1).aggregate(dict(enumerate(rows))).value
-    value = byzflow.RobustServer(rule, f=1).aggregate(dict(enumerate(map(make_view, rows)))).value
+    expected = byzflow.RobustServer(rule, f=1).aggregate(dict(enumerate(rows)), start=0).value
+    value = byzflow.RobustServer(rule, f=1).aggregate(dict(enumerate(map(make_view, rows))), start=0).value
     assert np.allclose(value.tolist(), expected)
     assert value[0].tolist() == [0.1] * 4
 

@@ -193,7 +193,7 @@ def test_a_server_suspects_a_reversed_sender_with_or_without_its_exclusion(excha
     server = byzflow.RobustServer(MonitoredMean(f=1, exchangeable=exchangeable))
     for rows in draw_gradients_per_step(20, n=7):
         rows[0] *= -2
-        outcome = server.aggregate(dict(enumerate(rows)))
+        outcome = server.aggregate(dict(enumerate(rows)), start=0)
     assert (0 in outcome.excluded) == exchangeable
     assert byzflow.make_verdict(server).suspects == ["node 0"]
 

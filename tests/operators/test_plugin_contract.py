@@ -108,10 +108,10 @@ def test_it_passes_the_contract(operator):
 def test_its_state_follows_a_sender_through_rejections_and_absences(operator):
     server = byzflow.RobustServer(operator)
     updates = dict.fromkeys("abde", torch.ones(2)) | {"c": torch.full((2,), 9.0)}
-    server.aggregate(updates)
-    server.aggregate(updates | {"a": torch.full((2,), torch.nan)})
-    assert not server.aggregate(updates | {"c": None}).excluded
-    outcome = server.aggregate(updates | {"a": None})
+    server.aggregate(updates, start=0)
+    server.aggregate(updates | {"a": torch.full((2,), torch.nan)}, start=0)
+    assert not server.aggregate(updates | {"c": None}, start=0).excluded
+    outcome = server.aggregate(updates | {"a": None}, start=0)
     assert outcome.excluded == {"c": "it has 3 strikes"}
     assert outcome.value.tolist() == [1, 1]
 
@@ -195,7 +195,7 @@ def test_the_default_state_can_be_an_exclusion_and_the_verdict_gives_its_reason(
     server = byzflow.RobustServer(OpposedSenderFilter())
     for _ in range(6):
         updates = {sender: torch.arange(50.0) + sender for sender in range(5)}
-        outcome = server.aggregate(updates | {0: -updates[0]})
+        outcome = server.aggregate(updates | {0: -updates[0]}, start=0)
     assert outcome.excluded == outcome.suspects == {0: "it has no trust"}
 
 

@@ -50,8 +50,8 @@ def test_a_server_passes_what_the_traits_request(speaks, received):
 @pytest.mark.parametrize("speaks", [True, False])
 def test_the_audit_has_what_the_aggregator_reports(speaks, tmp_path):
     server = byzflow.RobustServer(Reporting(1, speaks), audit_file=tmp_path / "audit.jsonl")
-    server.aggregate(UPDATES)
-    server.aggregate({node: UPDATES[node] for node in range(5)})
+    server.aggregate(UPDATES, start=0)
+    server.aggregate({node: UPDATES[node] for node in range(5)}, start=0)
     basis = json.loads((tmp_path / "audit.jsonl").read_text().splitlines()[-1])["basis"]
     reported = [basis["f"], basis.get("is_outvoted"), basis.get("next_loss")]
     assert reported == ([2, True, 0.5] if speaks else [1, None, None])

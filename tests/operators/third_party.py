@@ -108,4 +108,4 @@ def make_updates():
 
 def run_server(operator, **options):
     server = byzflow.RobustServer(operator, **options)
-    return torch.stack([server.aggregate(dict(enumerate(updates))).value for updates in make_updates()])
+    return torch.stack([server.aggregate(dict(enumerate(updates)), start=0).value for updates in make_updates()])

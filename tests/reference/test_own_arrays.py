@@ -35,7 +35,7 @@ def test_each_round_equals_the_reference(seed):
         arrays = ArrayPasses(Rows.of([{f"heads.{k}": u[k, row] for k in range(MEMBERS)} for row in range(SAMPLE)]))
         state.array_claims = claims[senders]
         usual = OwnClipping.from_norms(arrays.norms, F, None)
-        scales, limits, _ = clip_own_arrays(arrays, arrays.norms, usual, F, None, state)
+        scales, limits, _ = clip_own_arrays(arrays, arrays.norms, usual, F, None, state, None, None)
         claims[senders] = resize_table(state.array_claims, MEMBERS)
         clipped = (scales[..., None] * u).clip(-limits[..., None], limits[..., None])
         np.testing.assert_allclose(clipped, reference.clip(senders.tolist(), u), atol=1e-12)

@@ -142,7 +142,7 @@ def assert_rounds_match_reference(spec, make_reference, training, validates):
     reference = make_reference(training.f, federation.sizes, federation.trusted)
     for round in range(training.rounds):
         updates = federation.collect_updates(round)
-        outcome = server.aggregate(updates)
+        outcome = server.aggregate(updates, start=0)
         expected = reference.aggregate(updates, federation.compute_loss)
         exclusions = server._receiver.list_exclusions(expected.weights)
         assert {sender: entry.is_strong for sender, entry in exclusions.items()} == expected.excluded, round

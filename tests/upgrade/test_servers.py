@@ -32,7 +32,7 @@ def check_resumed(server):
     assert list(server._receiver.list_exclusions(range(7))) == [0]
     updates = 0.5 + 0.1 * np.random.RandomState(6).randn(7, 12)
     updates[0] *= -1
-    outcome = server.aggregate(dict(enumerate(updates)))
+    outcome = server.aggregate(dict(enumerate(updates)), start=0)
     assert list(outcome.excluded) == [0]
     assert outcome.weights[0] == 0
     state = server.state_dict()

@@ -18,7 +18,7 @@ from byzflow.verdicts.verdict import judge_rounds
 def run_rounds_and_make_verdict(server, factors, rounds=12, noise=1.0):
     """Each sender sends its factor times a noisy common update, or nothing for None."""
     for rows in 1 + noise * np.random.default_rng(0).normal(size=(rounds, len(factors), 400)):
-        server.aggregate({k: None if factor is None else factor * rows[k] for k, factor in enumerate(factors)})
+        server.aggregate({k: None if factor is None else factor * rows[k] for k, factor in enumerate(factors)}, start=0)
     return byzflow.make_verdict(server)
 
 
@@ -117,7 +117,7 @@ def test_a_clipped_large_site_is_reported_until_sizes_are_declared(caplog):
 def test_a_lasting_damping_is_unusual_and_makes_no_suspect(caplog):
     server = byzflow.RobustServer(f=1)
     for rows in np.random.default_rng(0).normal(size=(40, 7, 400)):
-        server.aggregate(dict(enumerate(rows)) | {0: np.ones(400)})
+        server.aggregate(dict(enumerate(rows)) | {0: np.ones(400)}, start=0)
     verdict = byzflow.make_verdict(server)
     assert not verdict.suspects
     assert "sum of the earlier steps" in {entry.participant: entry.reason for entry in verdict.entries}["node 0"]
@@ -139,7 +139,7 @@ def test_a_rise_of_the_loss_is_relative_to_its_own_round():
     server = byzflow.RobustServer(server_loss=lambda step: np.square(error + step).mean())
     for rows in 1 + 0.2 * np.random.default_rng(0).normal(size=(40, 5, 50)):
         rows[0] *= -1
-        outcome = server.aggregate(dict(enumerate(-0.05 * error * rows)))
+        outcome = server.aggregate(dict(enumerate(-0.05 * error * rows)), start=0)
         error += outcome.value
         sizes += map(float, re.findall(r"by (\S+)%", outcome.excluded.get(0, "")))
     assert len(sizes) > 15
@@ -182,7 +182,7 @@ def test_names_and_reasons_reach_the_log_without_escape_codes(reason, caplog):
 
     server = byzflow.RobustServer(MeanWithoutFirstSender())
     for rows in 1 + np.random.default_rng(0).normal(size=(4, 3, 50)):
-        outcome = server.aggregate(dict(zip(["\x1b[2Ja", "b", "c"], rows, strict=True)))
+        outcome = server.aggregate(dict(zip(["\x1b[2Ja", "b", "c"], rows, strict=True)), start=0)
     assert "odd" in outcome.suspects["\x1b[2Ja"]
     assert "is excluded" in caplog.text
     assert all(message.isprintable() for message in caplog.messages)

@@ -58,7 +58,7 @@ def test_sites_that_keep_their_momentum_are_not_suspect():
     steps = [{}] * 10
     for _ in range(25):
         steps = compute_momentum_steps(net, sites, steps)
-        net.load_state_dict(add_step_to_weights(net, server.aggregate(dict(enumerate(steps))).value))
+        net.load_state_dict(add_step_to_weights(net, server.aggregate(dict(enumerate(steps)), start=0).value))
     assert not byzflow.make_verdict(server).suspects
 
 

@@ -19,7 +19,7 @@ def test_the_trained_layers_may_change():
     server = byzflow.RobustServer("auto", f=1)
     for rate in [0, 0, 0, 1, 1, 1, 0, 1]:
         updates = {k: {"body": rate * random.normal(1, 1, 5000), "head": random.normal(1, 1, 50)} for k in range(5)}
-        assert server.aggregate(updates).value["body"].any() == bool(rate)
+        assert server.aggregate(updates, start=0).value["body"].any() == bool(rate)
 
 
 @pytest.mark.parametrize(
@@ -39,9 +39,9 @@ def test_ruining_a_frozen_layer_is_evidence_but_rounding_it_is_not(change, suspe
 
 def test_an_app_may_add_a_text_to_the_result():
     server = byzflow.RobustServer("auto", f=1)
-    server.aggregate({k: {"w": torch.ones(2)} for k in range(3)}).value["note"] = "text"
+    server.aggregate({k: {"w": torch.ones(2)} for k in range(3)}, start=0).value["note"] = "text"
     server.state_dict()
-    assert list(server.aggregate(dict.fromkeys(range(3))).value) == ["w"]
+    assert list(server.aggregate(dict.fromkeys(range(3)), start=0).value) == ["w"]
 
 
 def test_a_loss_does_not_overwrite_a_sender_that_passes_its_parameters():
@@ -64,7 +64,7 @@ def test_a_loss_does_not_overwrite_a_sender_that_passes_its_parameters():
 def test_identical_updates_get_one_warning(rows, is_reported, caplog):
     server = byzflow.RobustServer()
     for updates in np.random.default_rng(0).normal(1, 1, (3, 5, 40)):
-        server.aggregate(dict(enumerate(updates[rows])))
+        server.aggregate(dict(enumerate(updates[rows])), start=0)
     assert caplog.text.count("identical") == is_reported
     assert ("identical" in str(byzflow.make_verdict(server))) == is_reported
 

@@ -19,7 +19,7 @@ def train_clinics(seed, flipped=()):
     model = np.zeros(21)
     for _ in range(25):
         errors = np.where(labels, 0.8, 0.2) * (labels - expit(samples @ model))
-        model += server.aggregate(dict(enumerate(np.einsum("ksi,ks->ki", samples, errors) / 300))).value
+        model += server.aggregate(dict(enumerate(np.einsum("ksi,ks->ki", samples, errors) / 300)), start=0).value
     return byzflow.make_verdict(server)
 
 
@@ -47,5 +47,5 @@ def test_a_line_that_only_two_reversed_senders_form_clears_neither(noise, onset)
     for number, rows in enumerate(1 + noise * np.random.default_rng(0).normal(size=(20, 10, 400))):
         if number >= onset:
             rows[:2] *= -1
-        server.aggregate(dict(enumerate(rows)))
+        server.aggregate(dict(enumerate(rows)), start=0)
     assert sorted(byzflow.make_verdict(server).suspects) == ["node 0", "node 1"]

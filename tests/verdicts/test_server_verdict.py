@@ -19,7 +19,9 @@ from byzflow_aggregators.auto.adaptive_mean import AdaptiveMean
 
 def aggregate_random_updates(server, senders, factors=None, seed=0):
     rows = 1 + 0.5 * np.random.default_rng(seed).normal(size=(len(senders), 60))
-    return server.aggregate({node: (factors or {}).get(node, 1) * row for node, row in zip(senders, rows, strict=True)})
+    return server.aggregate(
+        {node: (factors or {}).get(node, 1) * row for node, row in zip(senders, rows, strict=True)}, start=0
+    )
 
 
 def run_rounds_and_make_verdict(server, factors=None, rounds=6):
@@ -72,7 +74,7 @@ def test_a_validation_loss_that_ends_far_higher_begins_the_verdict(losses, is_fa
 def test_the_victim_of_a_copy_may_be_the_original():
     server = byzflow.RobustServer(f=2)
     for rows in 1 + np.random.default_rng(0).normal(size=(4, 7, 60)):
-        server.aggregate(dict(enumerate(rows)) | {0: rows[1]})
+        server.aggregate(dict(enumerate(rows)) | {0: rows[1]}, start=0)
     assert str(byzflow.make_verdict(server)).count("either may be the original") == 2
 
 

@@ -18,7 +18,7 @@ def train(server, scale, rounds=20):
     """`scale(site, round)` is a factor on the update of each of eight healthy sites."""
     random = np.random.default_rng(0)
     for number in range(rounds):
-        server.aggregate({site: scale(site, number) * random.normal(1, 1, 60) for site in range(8)})
+        server.aggregate({site: scale(site, number) * random.normal(1, 1, 60) for site in range(8)}, start=0)
     return byzflow.make_verdict(server)
 
 
@@ -106,6 +106,6 @@ def test_stored_servers_keep_their_advice_and_know_who_has_trained(version):
     for number in range(4):
         updates = 1 + 0.3 * np.random.RandomState(number).randn(7, 6)
         updates[:2] = 0
-        outcome = stored["idle site"].aggregate(dict(enumerate(updates)))
+        outcome = stored["idle site"].aggregate(dict(enumerate(updates)), start=0)
     assert list(outcome.suspects) == [0]
     assert "early stopping" in byzflow.make_verdict(stored["idle site"]).entries[1].reason

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
@@ -19,7 +19,7 @@ from byzflow_aggregators.auto.steps.drift import add_to_drift, damp_drift, sampl
 from byzflow_aggregators.auto.steps.gross_faults import RaisedState, raise_f_under_gross_faults
 from byzflow_aggregators.auto.steps.notation import MAX_NORM_RATIO
 from byzflow_aggregators.auto.steps.outliers import damp_outliers
-from byzflow_aggregators.auto.steps.own_arrays import PARTIAL_STATE
+from byzflow_aggregators.auto.steps.own_arrays import PARTIAL_STATE, RefuseHeads
 from byzflow_aggregators.auto.steps.stretch_without_loss import (
     MAX_UNVALIDATED_STRETCH,
     StretchLimitState,
@@ -74,20 +74,22 @@ class AdaptiveMean(AdaptiveState, ServerRule):
         model_norm: float = 0.0,
         neutral_votes: int = 0,
         are_partial: bool = False,
+        heads: Collection[str] | None = None,
+        refuse_heads: RefuseHeads | None = None,
     ) -> ClippedSum:
         """Run the steps, and return the weighted sum of the clipped updates, which the engine computes."""
         last_f = state.raised_f or 0
         state.raised_f = state.latest_stretch = None
         if are_partial:  # the shared arrays of the last round have shown its f
             rule = replace(self, f=max(self.f, min(last_f, (arrays.n - 1) // 2)))
-            return average_own_arrays(rule, arrays, sample_weights, declared_sizes, trusted, state)
+            return average_own_arrays(rule, arrays, sample_weights, declared_sizes, trusted, state, heads, refuse_heads)
         updates = Updates(
             self, arrays, sample_weights, declared_sizes, absent_size, trusted, reported_examples, neutral_votes
         )
 
         updates, is_gross = raise_f_under_gross_faults(updates, model_norm, state, statistics_norms, state.last_step)
         state.is_gross[:] = is_gross
-        clipping = clip_arrays(updates, self.own_arrays, state)
+        clipping = clip_arrays(updates, self.own_arrays, state, heads, refuse_heads)
         directions = compare_directions(updates, clipping, READMISSION, state)
         factors = damp_outliers(updates, directions)
         drift_sample = sample_drift(updates, clipping, directions, state)

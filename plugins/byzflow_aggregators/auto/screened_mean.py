@@ -5,7 +5,7 @@ A server's usual rule is `adaptive_mean`. The manual's page "Method" defines the
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -18,7 +18,7 @@ from byzflow_aggregators.auto.steps.clip import clip_arrays
 from byzflow_aggregators.auto.steps.directions import LASTING_STATE, compare_directions, explain_entry
 from byzflow_aggregators.auto.steps.drift import add_to_drift, damp_drift, sample_drift
 from byzflow_aggregators.auto.steps.outliers import damp_outliers
-from byzflow_aggregators.auto.steps.own_arrays import PARTIAL_STATE
+from byzflow_aggregators.auto.steps.own_arrays import PARTIAL_STATE, RefuseHeads
 from byzflow_aggregators.auto.steps.updates import Updates
 
 
@@ -42,7 +42,8 @@ class ScreenedMean(ServerRule):
 
     With `own_arrays=true`, the heads, experts or prototypes that few sites train are learned if more than 2f sites have
     such arrays. All that a site owns of one family is then clipped as one array, and B below is the largest such change
-    of an honest site so far. A Flower server passes `are_partial` for arrays that only some clients send.
+    of an honest site so far. A server passes the names of its `heads`, or `refuse_heads` to report such arrays outside
+    any family. A Flower server passes `are_partial` for arrays that only some clients send.
 
     In each array and each of the three norms, let B be the largest honest value. The result is at most 1.5 B, of which
     f attackers contribute at most 1.5 B f / (n - f). Proof: an (f + 1)-th largest value is at most B. This also holds
@@ -80,13 +81,15 @@ class ScreenedMean(ServerRule):
         absent_size: float = 0.0,
         trusted: Tensor | None = None,
         are_partial: bool = False,
+        heads: Collection[str] | None = None,
+        refuse_heads: RefuseHeads | None = None,
     ) -> ClippedSum:
         """Run the steps, and return the weighted sum of the clipped updates, which the engine computes."""
         if are_partial:
-            return average_own_arrays(self, arrays, sample_weights, declared_sizes, trusted, state)
+            return average_own_arrays(self, arrays, sample_weights, declared_sizes, trusted, state, heads, refuse_heads)
         updates = Updates(self, arrays, sample_weights, declared_sizes, absent_size, trusted)
 
-        clipping = clip_arrays(updates, self.own_arrays, state)
+        clipping = clip_arrays(updates, self.own_arrays, state, heads, refuse_heads)
         directions = compare_directions(updates, clipping, self.readmission, state)
         factors = damp_outliers(updates, directions) * ~directions.is_flagged
         drift_sample = sample_drift(updates, clipping, directions, state) if self.damp_drift else None

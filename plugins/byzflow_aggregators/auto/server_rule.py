@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
@@ -15,7 +16,7 @@ from byzflow.passes import ArrayPasses, ClippedSum, ScreenedMixing
 from byzflow_aggregators.auto.steps.directions import COLUMNS, EXCLUDED_ROUNDS
 from byzflow_aggregators.auto.steps.drift import DriftState
 from byzflow_aggregators.auto.steps.notation import MAX_NORM_RATIO, TINY, resize_table
-from byzflow_aggregators.auto.steps.own_arrays import OwnClipping, OwnerState, clip_own_arrays
+from byzflow_aggregators.auto.steps.own_arrays import OwnClipping, OwnerState, RefuseHeads, clip_own_arrays
 from byzflow_aggregators.clamped_mean import compute_shares
 
 
@@ -48,12 +49,16 @@ def average_own_arrays(
     declared_sizes: Tensor | None,
     trusted: Tensor | None,
     state: ServerState,
+    heads: Collection[str] | None,
+    refuse_heads: RefuseHeads | None,
 ) -> ClippedSum:
     """Return the mean of each own array over its owners, and zero for all other arrays. It judges nobody."""
     votes, _ = compute_shares(rule, arrays.n, sample_weights, declared_sizes)
     is_trusted = np.zeros(arrays.n, bool) if trusted is None else trusted.numpy() > 0
     usual = OwnClipping.from_norms(arrays.norms, rule.declared, is_trusted)
-    scales, limits, is_own = clip_own_arrays(arrays, arrays.norms, usual, rule.declared, is_trusted, state)
+    scales, limits, is_own = clip_own_arrays(
+        arrays, arrays.norms, usual, rule.declared, is_trusted, state, heads, refuse_heads
+    )
     evidence = resize_table(state.sender_evidence, COLUMNS)
     is_counted = is_own & (evidence[:, EXCLUDED_ROUNDS] == 0)
     is_counted |= is_trusted & (arrays.norms.l2 > 0) & is_own.any(1, keepdims=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -25,6 +25,7 @@ from byzflow_aggregators.auto.steps.exclude import Decision, clear_trusted, excl
 from byzflow_aggregators.auto.steps.gross_faults import RaisedState, count_minority, raise_f_under_gross_faults
 from byzflow_aggregators.auto.steps.group import find_useless_group
 from byzflow_aggregators.auto.steps.notation import MAX_NORM_RATIO
+from byzflow_aggregators.auto.steps.own_arrays import RefuseHeads
 from byzflow_aggregators.auto.steps.sampled_rounds import Population, SampleState, judge_sample
 from byzflow_aggregators.auto.steps.stretch import (
     MAX_STRETCH,
@@ -127,6 +128,8 @@ class VettedMean(VettedState, ServerRule):
         max_validated: int = MAX_MEASURED,
         map_losses: MapLosses | None = None,
         model_norm: float = 0.0,
+        heads: Collection[str] | None = None,
+        refuse_heads: RefuseHeads | None = None,
     ) -> ClippedSum:
         """Return the sum. The numbers are those of the steps in the method."""
         server_loss = require_server_loss(self, server_loss)
@@ -144,7 +147,7 @@ class VettedMean(VettedState, ServerRule):
                 return ClippedSum(0.0, 0.0, updates.compute_weights(np.ones(updates.n)))
         state_before = deepcopy(state) if max_faulty > updates.f else None  # for a sample, which may be outvoted
 
-        clipping = clip_arrays(updates, self.own_arrays, state)  # 1
+        clipping = clip_arrays(updates, self.own_arrays, state, heads, refuse_heads)  # 1
         directions = compare_directions(updates, clipping, READMISSION, state)  # 2
         drift_sample = sample_drift(updates, clipping, directions, state) if self.damp_drift else None
         clear_trusted(updates, state)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import NamedTuple
 
 from byzflow.gram import Floats
 from byzflow.passes import ClippedSum
 from byzflow_aggregators.auto.steps.notation import Mask
-from byzflow_aggregators.auto.steps.own_arrays import OwnClipping, OwnerState, clip_own_arrays
+from byzflow_aggregators.auto.steps.own_arrays import OwnClipping, OwnerState, RefuseHeads, clip_own_arrays
 from byzflow_aggregators.auto.steps.updates import Updates
 
 
@@ -25,9 +26,17 @@ class Clipping(NamedTuple):
         return ClippedSum(self.scales, self.limits, weights)
 
 
-def clip_arrays(updates: Updates, own_arrays: bool, state: OwnerState) -> Clipping:
+def clip_arrays(
+    updates: Updates,
+    own_arrays: bool,
+    state: OwnerState,
+    heads: Collection[str] | None,
+    refuse_heads: RefuseHeads | None,
+) -> Clipping:
     own = usual = OwnClipping.from_norms(updates.norms, updates.f, updates.is_trusted)
     if own_arrays:
-        own = clip_own_arrays(updates.arrays, updates.norms, usual, updates.f, updates.is_trusted, state)
+        own = clip_own_arrays(
+            updates.arrays, updates.norms, usual, updates.f, updates.is_trusted, state, heads, refuse_heads
+        )
     scales, limits = updates.unclip_trusted(own.scales / updates.work, own.limits)
     return Clipping(scales, limits, usual.scales / updates.work, usual.limits, own.is_own)

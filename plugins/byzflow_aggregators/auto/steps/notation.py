@@ -85,5 +85,8 @@ def clip_sample(sample: Floats, indices: Indices, scales: Floats, limits: Floats
 
 def list_array_keys(arrays: ArrayPasses) -> list[tuple[int, int]]:
     """Return two numbers by which a state finds each array again. With partial models, its index changes."""
-    names = [zlib.crc32(name.encode(errors="replace")) for name in arrays.names]
-    return list(zip(names, arrays.sizes.tolist(), strict=True))
+    return list(zip(map(hash_name, arrays.names), arrays.sizes.tolist(), strict=True))
+
+
+def hash_name(name: str) -> int:
+    return zlib.crc32(name.encode(errors="replace"))

@@ -15,7 +15,7 @@ def only_detect_bias_excludes_a_biased_sender():
         server = byzflow.RobustServer(rule, f=1)
         for updates in 0.7 + generator.randn(60, 4, 600):
             updates[2] += offset
-            outcome = server.aggregate(dict(enumerate(updates)))
+            outcome = server.aggregate(dict(enumerate(updates)), start=0)
         return sorted(outcome.excluded)
 
     return {rule: list_excluded(rule) for rule in ("monitored_mean", "monitored_mean(detect_bias=true)")}
@@ -27,7 +27,7 @@ def repeated_batches_exclude_nobody_with_discount_repeats():
         generator = np.random.RandomState(0)
         server = byzflow.RobustServer(rule, f=1)
         batches = generator.randn(3, 4, 600) * np.array([1, 1, 1, 4])[:, None]
-        return any(server.aggregate(dict(enumerate(updates))).excluded for updates in batches.repeat(15, 0))
+        return any(server.aggregate(dict(enumerate(updates)), start=0).excluded for updates in batches.repeat(15, 0))
 
     parameters = ("", "(detect_bias=true)", "(detect_bias=true, discount_repeats=true)")
     return {f"monitored_mean{text}": has_exclusion(f"monitored_mean{text}") for text in parameters}

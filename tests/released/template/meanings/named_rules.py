@@ -27,7 +27,7 @@ def server_loss_keeps_its_calls():
             return (update - 2).square().sum()
 
         server = byzflow.RobustServer(rule, f=1, server_loss=compute_loss)
-        return {"values": [server.aggregate(ROUND).value for _ in range(3)], "calls": len(calls)}
+        return {"values": [server.aggregate(ROUND, start=0).value for _ in range(3)], "calls": len(calls)}
 
     return {rule: run(rule) for rule in VALIDATING}
 
@@ -57,7 +57,7 @@ def server_suspects_a_sender_that_monitored_mean_only_clips():
     server = byzflow.RobustServer("monitored_mean(exchangeable=false)", f=1)
     for updates in 0.7 + np.random.RandomState(0).randn(20, 7, 400):
         updates[0] *= -2
-        server.aggregate(dict(enumerate(updates)))
+        server.aggregate(dict(enumerate(updates)), start=0)
     return {"suspects": byzflow.make_verdict(server).suspects}
 
 

@@ -12,7 +12,7 @@ ROUND = {f"site {number}": torch.tensor(update) for number, update in enumerate(
 
 @program
 def server_tolerates_a_fifth():
-    outcome = byzflow.RobustServer().aggregate(ROUND)
+    outcome = byzflow.RobustServer().aggregate(ROUND, start=0)
     return {"value": outcome.value, "weights": outcome.weights}
 
 

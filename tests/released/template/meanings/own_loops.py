@@ -174,7 +174,7 @@ def zero_updates_make_a_suspect_only_without_earlier_training():
     for number in range(8):
         updates = 1 + 0.3 * torch.randn(7, 40, generator=generator)
         updates[: 1 + (number > 2)] = 0
-        server.aggregate(dict(enumerate(updates)))
+        server.aggregate(dict(enumerate(updates)), start=0)
     return {entry.participant: entry.kind for entry in byzflow.make_verdict(server).entries}
 
 

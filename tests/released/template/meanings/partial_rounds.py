@@ -19,7 +19,7 @@ def named_rules_ignore_sampling():
         for _ in range(12):
             sample = random.permutation(10)[:5].tolist()
             updates = {client: random.normal(-0.4 if client < 4 else 0.05, 0.02, 50) for client in sample}
-            weights.setdefault(f"{rule}, f={f}", []).append(server.aggregate(updates).weights)
+            weights.setdefault(f"{rule}, f={f}", []).append(server.aggregate(updates, start=0).weights)
     return weights
 
 
@@ -30,7 +30,7 @@ def filter_drops_an_update_but_excludes_nobody():
     for _ in range(6):
         layers = random.randn(7, 20, 16) * (np.arange(16) < 8) + 0.01 * random.randn(7, 20, 16)
         layers[0, :, -1] = 3
-        outcome = server.aggregate({client: {"weight": layer} for client, layer in enumerate(layers)})
+        outcome = server.aggregate({client: {"weight": layer} for client, layer in enumerate(layers)}, start=0)
     return {"weights": outcome.weights, "excluded": list(outcome.excluded)}
 
 

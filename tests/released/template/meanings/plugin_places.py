@@ -11,7 +11,7 @@ from .tools import program
 def run_rounds(spec, senders):
     server = byzflow.RobustServer(spec)
     updates = torch.arange(3.0 * senders * 2).view(3, senders, 2).sin()
-    return [server.aggregate(dict(enumerate(rows))).value for rows in updates]
+    return [server.aggregate(dict(enumerate(rows)), start=0).value for rows in updates]
 
 
 @program

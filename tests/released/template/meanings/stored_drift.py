@@ -20,7 +20,7 @@ def make_updates(number):
 
 def aggregate_rounds(server, rounds):
     for number in range(rounds):
-        outcome = server.aggregate(dict(enumerate(make_updates(number))))
+        outcome = server.aggregate(dict(enumerate(make_updates(number))), start=0)
     return outcome.weights
 
 
@@ -74,7 +74,7 @@ def audit_has_the_damped_sender():
 def aggregate_with_validation(rule, updates):
     server = byzflow.RobustServer(rule, f=1, server_loss=lambda step: (step - 4).square().mean())
     for noise in NOISE:
-        outcome = server.aggregate(dict(enumerate(updates + 0.3 * noise)))
+        outcome = server.aggregate(dict(enumerate(updates + 0.3 * noise)), start=0)
     return {"weights": outcome.weights, "excluded": list(outcome.excluded)}
 
 

@@ -12,7 +12,7 @@ UPDATES = torch.from_numpy(1 + np.random.RandomState(0).randn(5, 10, 100))
 
 def aggregate_rounds(server, rounds):
     for updates in UPDATES[:rounds]:
-        outcome = server.aggregate(dict(enumerate([*(-10 * updates[:3]), *updates[3:]])))
+        outcome = server.aggregate(dict(enumerate([*(-10 * updates[:3]), *updates[3:]])), start=0)
     return {"weights": outcome.weights, "suspects": sorted(outcome.suspects)}
 
 
@@ -23,7 +23,7 @@ def store():
     sampled = byzflow.RobustServer("auto", f=1, audit_file="sampled.jsonl")
     for group in range(60):  # with over 50 absent suspects, the lines are shortened
         for updates in UPDATES[:3]:
-            sampled.aggregate({0: updates[0], 1: updates[1], 10 + group: -50 * updates[2]})
+            sampled.aggregate({0: updates[0], 1: updates[1], 10 + group: -50 * updates[2]}, start=0)
 
 
 @program

@@ -23,7 +23,7 @@ def aggregate_heads(server, updates):
         site: {"body": body} | {f"heads.{k}": head * (k == site) for k in range(SITES)}
         for site, (body, head) in enumerate(updates)
     }
-    value = server.aggregate(sent).value
+    value = server.aggregate(sent, start=0).value
     return {name: array.norm() for name, array in value.items()}
 
 
@@ -46,7 +46,7 @@ def resumed_server_learns_the_heads():
 @program
 def given_f_is_a_floor():
     updates = UPDATES[:2, :, 0].flatten(0, 1)
-    outcome = byzflow.RobustServer(f=1).aggregate(dict(enumerate([*(-10 * updates[:3]), *updates[3:]])))
+    outcome = byzflow.RobustServer(f=1).aggregate(dict(enumerate([*(-10 * updates[:3]), *updates[3:]])), start=0)
     return {"weights": outcome.weights, "mean": outcome.value.mean()}
 
 

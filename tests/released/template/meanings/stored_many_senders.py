@@ -23,9 +23,9 @@ def make_updates(senders):
 def store():
     server = byzflow.RobustServer("auto", f=1)
     for _ in range(6):
-        server.aggregate(make_updates(REGULAR_SENDERS))
+        server.aggregate(make_updates(REGULAR_SENDERS), start=0)
     for first in range(0, SENDERS, ROUND_SIZE):
-        server.aggregate(make_updates(range(first, first + ROUND_SIZE)))
+        server.aggregate(make_updates(range(first, first + ROUND_SIZE)), start=0)
     torch.save(server.state_dict(), "server.pt")
     assert b"$vectors" in Path("server.pt").read_bytes()
 
@@ -36,5 +36,5 @@ def server_resumes_with_the_exclusion_of_an_absent_sender():
     server.load_state_dict(torch.load("server.pt", weights_only=True))
     updates = make_updates([*REGULAR_SENDERS, SENDERS - 3])
     updates[0] = -updates[0]  # now healthy, so only the stored evidence can exclude it
-    outcome = server.aggregate(updates)
+    outcome = server.aggregate(updates, start=0)
     return {"value": outcome.value, "weights": outcome.weights, "excluded": list(outcome.excluded)}

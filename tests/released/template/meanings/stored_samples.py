@@ -26,7 +26,7 @@ def aggregate_samples(server, samples):
     weights = []
     for sample in samples:
         updates = {client: STEPS[client] * (-8 if client < FAULTY else 1) for client in sample}
-        weights.append(server.aggregate(updates).weights)
+        weights.append(server.aggregate(updates, start=0).weights)
     return weights
 
 

@@ -17,7 +17,7 @@ def make_server(**options):
 def store():
     server = make_server(audit_file="audit.jsonl")
     for _ in range(6):
-        server.aggregate(ROUND)
+        server.aggregate(ROUND, start=0)
     torch.save(server.state_dict(), "server.pt")
 
 
@@ -25,7 +25,7 @@ def store():
 def server_resumes_with_its_exclusion():
     server = make_server()
     server.load_state_dict(torch.load("server.pt", weights_only=True))
-    outcome = server.aggregate(ROUND)
+    outcome = server.aggregate(ROUND, start=0)
     return {"value": outcome.value, "weights": outcome.weights, "excluded": list(outcome.excluded)}
 
 
@@ -36,7 +36,7 @@ def audit_has_the_suspect():
 
 @program
 def trusted_sender_counts_whole():
-    return {"value": byzflow.RobustServer(f=1, trusted_nodes=["site 5"]).aggregate(ROUND).value}
+    return {"value": byzflow.RobustServer(f=1, trusted_nodes=["site 5"]).aggregate(ROUND, start=0).value}
 
 
 @program

@@ -28,7 +28,7 @@ def store():
     train_clients(4, trusted_nodes=[5], audit_file="flower.jsonl")
     server = byzflow.RobustServer(f=1, trusted_nodes=["site 5"], audit_file="server.jsonl")
     for _ in range(4):
-        server.aggregate(ROUND)
+        server.aggregate(ROUND, start=0)
     torch.save(server.state_dict(), "server.pt")
     Path("run.toml").write_text(FILE)
     run("--set=metrics.file=run.jsonl")
@@ -54,7 +54,7 @@ def server_resumes_with_the_trust_of_its_arguments():
     for name, nodes in {"trusted": ["site 5"], "no longer": []}.items():
         server = byzflow.RobustServer(f=1, trusted_nodes=nodes)
         server.load_state_dict(torch.load("server.pt", weights_only=True))
-        values[name] = server.aggregate(ROUND).value
+        values[name] = server.aggregate(ROUND, start=0).value
     return values
 
 

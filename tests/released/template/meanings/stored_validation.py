@@ -24,7 +24,7 @@ def converge(rounds, stored=None, rule=RULE, f=1):
     if stored is not None:
         server.load_state_dict(stored["server"])
     for _ in range(rounds):
-        model += server.aggregate(dict(enumerate(0.5 * (TARGETS - model)))).value
+        model += server.aggregate(dict(enumerate(0.5 * (TARGETS - model))), start=0).value
     return {"model": model, "server": server.state_dict()}
 
 
@@ -35,10 +35,10 @@ def store():
     train(strategy, make_grid(make_app(accuracies=[0.9, 0.8, 0.85, 0.1, 0.9])), rounds=3)
     server = byzflow.RobustServer(f=1, server_loss=lambda step: 0.7, audit_file="server.jsonl")
     for _ in range(3):
-        server.aggregate(ROUND)
+        server.aggregate(ROUND, start=0)
     server = byzflow.RobustServer("screened_mean", f=1, audit_file="exceeded.jsonl")
     for _ in range(3):
-        server.aggregate(dict(enumerate(TARGETS)) | {0: -50 * TARGETS[0], 1: -50 * TARGETS[1]})
+        server.aggregate(dict(enumerate(TARGETS)) | {0: -50 * TARGETS[0], 1: -50 * TARGETS[1]}, start=0)
 
 
 @program
