@@ -19,6 +19,7 @@ from byzflow.aggregation.model_arrays import find_counters, find_statistics, fin
 from byzflow.aggregation.round_updates import Changes, RoundUpdates
 from byzflow.aggregation.server_loss import Loss, measure_loss
 from byzflow.common.array_groups import group_arrays, join_group, split_group
+from byzflow.common.numerics import is_finite
 from byzflow.engine.result import Aggregation
 from byzflow.gram import Floats
 
@@ -50,6 +51,7 @@ class RunningStatistics:
             models = [updates.start] if updates.start else updates.models
             self._counters = [name for name in find_counters(models[0]) if name in updates.buffers]
             statistics = set(updates.buffers).difference(self._counters)
+            statistics -= {name for name in statistics & updates.start.keys() if not is_finite(updates.start[name])}
             self._names = [name for name in find_statistics(*models) if name in statistics]
         self._variances = set(find_variances(updates.start) if self._names else ())
         self._blocks = _read_blocks(updates, self._names, self._variances)

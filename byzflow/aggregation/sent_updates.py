@@ -35,7 +35,7 @@ from byzflow.aggregation.state_dicts import (
 from byzflow.aggregation.update_warnings import Observation
 from byzflow.common.array_groups import can_join, group_arrays, join_group, split_group
 from byzflow.common.flat_arrays import read_plain_rows
-from byzflow.common.numerics import is_finite
+from byzflow.common.numerics import is_finite, select_lower_median
 from byzflow.common.torch_internals import shares_memory
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ArgumentError, RowsError, sanitize_line
@@ -96,6 +96,7 @@ class SentUpdates(RoundUpdates):
             structure = _check_start(start_forms, structure)
             self.start = {name: copy_array(array) for name, array in original.items()}  # `server_loss` may load others
         self.origin: Arrays = dict(self.start)
+        self._replacements: dict[Any, tuple[Any, Any]] = {}  # where `start` has Inf, and the new values there
         self.rejected: dict[Any, str] = {}
         self.accepted: dict[Any, Arrays] = {}
         readable, forms = self._read_updates(updates, start_forms)
@@ -185,8 +186,10 @@ class SentUpdates(RoundUpdates):
         for name, change in statistics.items():
             arrays[name] = _convert_array(np.asarray(change), self._buffers[name])
         arrays |= {name: _add_start(arrays[name], old) for name, old in self.start.items()}
+        for name, (is_infinite, values) in self._replacements.items():
+            arrays[name][is_infinite] = values
         if counted:
-            names = [name for name in arrays if self.origin.get(name) is self.start.get(name)]  # no constants with Inf
+            names = [name for name in arrays if self.origin.get(name) is self.start.get(name)]  # none with Inf
             restore_equal_arrays(_sort_floats_first(arrays, names), counted)
         return self.restore_form(arrays)
 
@@ -272,14 +275,26 @@ class SentUpdates(RoundUpdates):
         for node in unlike:
             arrays = self.accepted[node]
             arrays |= {name: _convert_array(arrays[name], old) for name, old in self.start.items() if can_join(old)}
-        for name in _list_non_finite(self.start):  # such as an attention mask, whose Inf must not become NaN
-            start = self.start[name]
-            self.origin[name] = make_zero_update(start)
-            for arrays in self.accepted.values():
-                is_unchanged = arrays[name] == start
-                change: Any = _subtract_start(arrays[name], start)
-                change[is_unchanged] = 0
-                arrays[name] = change
+        for name in _list_non_finite(self.start):
+            self._separate_infinite_numbers(name)
+
+    def _separate_infinite_numbers(self, name: Any) -> None:
+        """Take the senders' median where `start` has Inf, as a mask has, or a statistic that has seen no data.
+
+        No change leads away from Inf, so the models get their changes of this array, with zeros there.
+        """
+        start = self.start[name]
+        is_infinite = abs(start) == np.inf
+        unchanged = _convert_array(start[is_infinite], np.zeros(0))
+        rows = [unchanged] * (2 * self._receiver.f + 1 - len(self.accepted))
+        for arrays in self.accepted.values():
+            values = _convert_array(_convert_array(arrays[name], start)[is_infinite], np.zeros(0))
+            rows.append(np.where(np.isfinite(values), values, unchanged))
+            change: Any = _subtract_start(arrays[name], start)
+            change[is_infinite] = 0
+            arrays[name] = change
+        self.origin[name] = make_zero_update(start)
+        self._replacements[name] = is_infinite, _convert_array(select_lower_median(np.stack(rows)), start)
 
     def _compute_medians(self, names: Sequence[Any]) -> Arrays:
         """Return the median change of each of these buffers. Senders with NaN or Inf in one are rejected."""
