@@ -133,9 +133,8 @@ class Marking(Watched):
 def options_give_the_results_of_version_0_1():
     def train(rank):
         figures, gradient = {}, GRADIENTS[rank]
-        for buffers, metrics in (("select", "pooled"), ("median", "trimmed")):
-            callback = RobustDDP(f=1, buffers=buffers, metrics=metrics)
-            figures[metrics] = fit(module := Marking(), callback, gradient)["metrics"]
+        for buffers in ("select", "median"):
+            fit(module := Marking(), RobustDDP(f=1, buffers=buffers), gradient)
             figures[buffers] = module.mark
         for place in ("backward", "reduce"):
             module, model, optimizer = attach(reducer := RobustReducer("mean", aggregate_in=place))

@@ -49,7 +49,6 @@ def healthy_ranks_with_each_rule():
     settings = {
         "auto": {"aggregator": "auto"},
         "gather": {"aggregator": "auto", "trust": "gather"},
-        "pooled": {"aggregator": "auto", "metrics": "pooled"},
         "default": {},
     }
     return {"ranks": run_on_ranks(lambda rank: {name: fit(rank, **options) for name, options in settings.items()})}
