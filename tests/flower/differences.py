@@ -18,7 +18,6 @@ RNG = np.random.default_rng(0)
 INITIAL_WEIGHTS = RNG.normal(size=100).astype(np.float32)
 TARGET_OFFSET = 0.3 * RNG.normal(size=100).astype(np.float32)
 NOISE = 0.03 * RNG.normal(size=(CLIENTS, 100)).astype(np.float32)
-DIFFERENCES_WARNING = "seem to be differences"
 Arrays = dict[str, np.ndarray]
 Fit = Callable[[int, Arrays], Arrays]
 

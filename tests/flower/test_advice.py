@@ -24,7 +24,7 @@ from flwr.serverapp.strategy import FedAvg, Result
 import byzflow
 from byzflow.aggregation.state import load_state, save_state
 from byzflow.checkpoints.run_folder import DISCARDED
-from byzflow.errors import ByzflowError, ModelError, SpecError, TooFewClients
+from byzflow.errors import ByzflowError, FederationError, ModelError, SpecError, TooFewClients
 from byzflow_flower import LocalGrid, Robust, legacy
 from byzflow_flower.robust.run_config import OPTIONS, describe_keys, read_options
 from tests.flower import differences, older_api
@@ -276,63 +276,25 @@ def test_accepting_the_notice_on_a_step_of_training_does_not_change_the_evaluati
 
 
 @pytest.mark.medium
-def test_an_explicit_median_of_buffers_wins_over_the_guess_and_survives_its_advice(caplog):
+@pytest.mark.parametrize(
+    ("answer", "variance"), [(r"pass (\S+) to Robust", 1 + 2 * 3), (r", or (.*) if clients send", 3)]
+)
+def test_each_answer_to_refused_differences_gives_its_buffers(answer, variance):
     change = differences.make_client_step(differences.INITIAL_WEIGHTS, factor=1)
     model = {"a.weight": differences.INITIAL_WEIGHTS, "norm.running_var": np.ones(3, np.float32)}
 
     def compute_differences(node, sent):
         return {"a.weight": change(node, sent["a.weight"]), "norm.running_var": np.full(3, node, np.float32)}
 
-    def train_with_median_buffers(**options):
-        return differences.train_model(
-            Robust(differences.DifferenceAddingFedAvg(), RULE, f=2, buffers="median", **options),
-            compute_differences,
-            model,
-            4,
-        )
+    def train(**options):
+        strategy = Robust(differences.DifferenceAddingFedAvg(), RULE, f=2, **options)
+        return differences.train_model(strategy, compute_differences, model, 2)
 
-    guessed = train_with_median_buffers()
-    named = train_with_median_buffers(**parse_keyword_arguments(pop_logged_advice(caplog, r"right, pass (.*)\. If")))
-    assert guessed["norm.running_var"].tolist() == named["norm.running_var"].tolist() == [3, 3, 3]
-    assert differences.measure_remaining_distance(named["a.weight"]) < 0.3
-    assert list_warnings(caplog) == []
-
-
-@pytest.mark.medium
-@pytest.mark.parametrize("names", [("norm.running_mean", "norm.running_var", "norm.num_batches_tracked"), "123"])
-def test_a_negative_variance_shows_differences_of_buffers_also_after_a_resume(names, tmp_path, caplog):
-    change = differences.make_client_step(differences.INITIAL_WEIGHTS, factor=1)
-    mean, variance, count = names
-    model = {
-        "0": differences.INITIAL_WEIGHTS,
-        mean: np.zeros(3, np.float32),
-        variance: np.ones(3, np.float32),
-        count: np.array(0),
-    }
-
-    def compute_differences(node, sent):
-        step = -0.5 if sent[count] == 0 else 0.25  # only the first round shows it
-        statistics = {mean: np.ones(3, np.float32), variance: np.full(3, step, np.float32), count: np.array(1)}
-        return {"0": change(node, sent["0"])} | statistics
-
-    for rounds in (2, 4):
-        strategy = Robust(differences.DifferenceAddingFedAvg(), RULE, f=2, buffers="median", checkpoint=tmp_path)
-        result = differences.train_model(strategy, compute_differences, model, rounds)
-    assert (result[mean].tolist(), result[variance].tolist()) == ([4] * 3, [1.25] * 3)
-    assert parse_keyword_arguments(pop_logged_advice(caplog, r"right, pass (.*)\. If")) == {"differences": "*"}
-
-
-def test_f_clients_with_negative_variances_do_not_end_the_median_of_buffers():
-    change = differences.make_client_step(differences.INITIAL_WEIGHTS, factor=1)
-    model = {"w": differences.INITIAL_WEIGHTS, "norm.running_var": np.ones(3, np.float32)}
-
-    def compute_differences(node, sent):
-        return {"w": change(node, sent["w"]), "norm.running_var": np.full(3, node - 2, np.float32)}
-
-    result = differences.train_model(
-        Robust(differences.DifferenceAddingFedAvg(), RULE, f=2, buffers="median"), compute_differences, model, 4
-    )
-    assert result["norm.running_var"].tolist() == [1, 1, 1]
+    with pytest.raises(FederationError, match="7 of 7 replies") as refusal:
+        train()
+    result = train(**parse_keyword_arguments(re.search(answer, str(refusal.value))[1]))
+    assert result["norm.running_var"].tolist() == [variance] * 3
+    assert differences.measure_remaining_distance(result["a.weight"]) < 0.55
 
 
 @pytest.mark.sweep(quick=1)

@@ -1,8 +1,7 @@
-"""Clients that send differences or gradients are protected, and programs whose clients send weights do not change."""
+"""Declared differences and gradients are protected, undeclared ones are refused, and weights need no option."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -12,11 +11,10 @@ from flwr.server import SimpleClientManager
 from flwr.server import strategy as older
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-from byzflow.errors import ArgumentError, SpecError
+from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow_flower import Robust, legacy
 from tests.flower.differences import (
     CLIENTS,
-    DIFFERENCES_WARNING,
     INITIAL_WEIGHTS,
     NOISE,
     ROUNDS,
@@ -28,7 +26,6 @@ from tests.flower.differences import (
     measure_remaining_distance,
     train_model,
 )
-from tests.flower.federation import to_numpy, to_record
 from tests.flower.older_api import StubClientProxy
 from tests.flower.private_strategies import make_dp_strategy_with_accountant, needs_accountant
 from tests.tiers import weekly_case
@@ -52,20 +49,35 @@ class FedAdamSubclass(FedAdam):
     [(1, 1), (0, 1), (1e-3, 1), (1, -0.5), (1, -0.01)],
     ids=["differences", "zero model", "tiny model", "gradients", "long gradients"],
 )
-def test_they_are_protected_as_weights_are(aggregator: str, scale: float, factor: float, caplog: Any) -> None:
+def test_they_are_protected_as_weights_are(aggregator: str, scale: float, factor: float) -> None:
     first = scale * INITIAL_WEIGHTS
     compute_step = make_client_step(first)
     baseline = Robust(FedAvg(fraction_evaluate=0.0), aggregator, f=F)
     weights = train_model(baseline, lambda node, sent: {"w": sent["w"] + compute_step(node, sent["w"])}, {"w": first})
-    assert DIFFERENCES_WARNING not in caplog.text
-    strategy = Robust(DifferenceAddingFedAvg(factor), aggregator, f=F)
+    strategy = Robust(DifferenceAddingFedAvg(factor), aggregator, f=F, differences="*")
     result = train_model(strategy, lambda node, sent: {"w": compute_step(node, sent["w"]) / factor}, {"w": first})
     assert (
         measure_remaining_distance(result["w"], first)
         < 1.5 * measure_remaining_distance(weights["w"], first) + 0.05
         < 0.6
     )
-    assert caplog.text.count(DIFFERENCES_WARNING) == 1
+
+
+@pytest.mark.parametrize(("scale", "factor", "rounds"), [(1, 1, 1), (1, -0.5, 1), (0, 1, 4), (1e-3, 1, 4)])
+def test_undeclared_differences_are_refused_once_they_show(scale: float, factor: float, rounds: int) -> None:
+    first = scale * INITIAL_WEIGHTS
+    compute_step = make_client_step(first, factor=1)
+    strategy = Robust(DifferenceAddingFedAvg(factor))
+    with pytest.raises(FederationError, match=r'7 of 7 .*differences="\*".*differences=\(\)'):
+        train_model(strategy, lambda node, sent: {"w": compute_step(node, sent["w"]) / factor}, {"w": first})
+    assert len(strategy.audit) < rounds
+
+
+@pytest.mark.parametrize(("kind", "options"), [(FedAvg, {}), (FedAdam, {}), (FedAvgSubclass, {"differences": ()})])
+def test_weights_that_shrink_run_with_the_option_or_with_flowers_own_step(kind: Any, options: Any) -> None:
+    strategy = Robust(kind(fraction_evaluate=0.0), **options)
+    model = train_model(strategy, lambda node, sent: {"w": TARGET_OFFSET + NOISE[node]}, {"w": 10 * INITIAL_WEIGHTS}, 2)
+    assert np.linalg.norm(model["w"]) < np.linalg.norm(10 * INITIAL_WEIGHTS)
 
 
 def test_the_first_round_withstands_a_reply_as_long_as_the_model() -> None:
@@ -78,7 +90,7 @@ def test_the_first_round_withstands_a_reply_as_long_as_the_model() -> None:
         assert (
             measure_remaining_distance(
                 train_model(
-                    Robust(DifferenceAddingFedAvg(), "bounded_mean", f=F),
+                    Robust(DifferenceAddingFedAvg(), "bounded_mean", f=F, differences="*"),
                     compute_client_reply,
                     {"w": INITIAL_WEIGHTS},
                     rounds,
@@ -100,40 +112,19 @@ def test_the_first_round_withstands_a_reply_as_long_as_the_model() -> None:
         (1e-6 * INITIAL_WEIGHTS, lambda node, w: w + make_client_step(INITIAL_WEIGHTS)(node, w)),
         (INITIAL_WEIGHTS, lambda node, w: w + 100 * (TARGET_OFFSET + NOISE[node])),
         (INITIAL_WEIGHTS, lambda node, w: 0.01 * w if node < F else w + NOISE[node]),
-        (10 * INITIAL_WEIGHTS, lambda node, w: TARGET_OFFSET + NOISE[node]),
-        (INITIAL_WEIGHTS, lambda node, w: 0.1 * w + 0.1 * NOISE[node]),
     ],
-    ids=["usual", "zero model", "tiny model", "long updates", "f send differences", "forgetting", "shrinking"],
+    ids=["usual", "zero model", "tiny model", "long updates", "f send differences"],
 )
-def test_programs_with_weights_do_not_change(kind: Any, first: np.ndarray, fit: Any, caplog: Any) -> None:
+def test_programs_with_weights_do_not_change(kind: Any, first: np.ndarray, fit: Any) -> None:
     strategies = [Robust(kind(fraction_evaluate=0.0), f=F, differences=option) for option in (None, ())]
     models = [
         train_model(strategy, lambda node, sent: {"w": fit(node, sent["w"])}, {"w": first}, 5)
         for strategy in strategies
     ]
     np.testing.assert_array_equal(models[0]["w"], models[1]["w"])
-    assert DIFFERENCES_WARNING not in caplog.text
 
 
-class InterpolatingFedAvg(DifferenceAddingFedAvg):
-    def aggregate_train(self, server_round: int, replies: Any) -> Any:
-        average, metrics = FedAvg.aggregate_train(self, server_round, replies)
-        return to_record({k: v + self.factor * (to_numpy(average)[k] - v) for k, v in self.sent.items()}), metrics
-
-
-@pytest.mark.parametrize("factor", [0.2, 0.01])
-def test_a_server_that_moves_towards_small_weights_does_not_change(factor: float, caplog: Any) -> None:
-    strategies = [Robust(InterpolatingFedAvg(factor), f=F, differences=option) for option in (None, ())]
-    models = [
-        train_model(strategy, lambda node, sent: {"w": TARGET_OFFSET + NOISE[node]}, {"w": INITIAL_WEIGHTS}, 5)
-        for strategy in strategies
-    ]
-    np.testing.assert_array_equal(models[0]["w"], models[1]["w"])
-    assert DIFFERENCES_WARNING not in caplog.text
-
-
-@pytest.mark.parametrize("option", [None, "*"])
-def test_differences_of_buffers_are_added_too(option: str | None) -> None:
+def test_differences_of_buffers_are_added_too() -> None:
     compute_step = make_client_step(INITIAL_WEIGHTS)
     model = {"w": INITIAL_WEIGHTS, "norm.running_var": np.ones(3, np.float32), "norm.num_batches_tracked": np.array(0)}
 
@@ -145,15 +136,13 @@ def test_differences_of_buffers_are_added_too(option: str | None) -> None:
             "norm.num_batches_tracked": np.array(10),
         }
 
-    result = train_model(
-        Robust(DifferenceAddingFedAvg(), "auto", f=F, differences=option), compute_differences, model, 4
-    )
+    result = train_model(Robust(DifferenceAddingFedAvg(), "auto", f=F, differences="*"), compute_differences, model, 4)
     np.testing.assert_allclose(result["norm.running_var"], np.full(3, 3, np.float32), atol=0.1)
     assert result["norm.running_var"].dtype == np.float32
     np.testing.assert_array_equal(result["norm.num_batches_tracked"], np.array(40), strict=True)
 
 
-def test_the_option_names_a_part_of_the_model(caplog: Any) -> None:
+def test_the_option_names_a_part_of_the_model() -> None:
     compute_step = make_client_step(INITIAL_WEIGHTS)
 
     def compute_client_reply(node: int, sent: Arrays, is_difference: bool = True) -> Arrays:
@@ -171,7 +160,6 @@ def test_the_option_names_a_part_of_the_model(caplog: Any) -> None:
     )
     for name in ("plain", "control"):
         np.testing.assert_allclose(result[name], baseline[name], atol=1e-4)
-    assert DIFFERENCES_WARNING not in caplog.text
 
 
 def test_with_the_option_missing_clients_vote_for_no_change() -> None:
@@ -190,26 +178,11 @@ def test_with_the_option_missing_clients_vote_for_no_change() -> None:
     assert result["unused"] == 2
 
 
-@pytest.mark.parametrize("stop", [1, 3])
-def test_a_resumed_run_reads_the_replies_as_before(stop: int, tmp_path: Path) -> None:
-    compute_step = make_client_step(INITIAL_WEIGHTS)
-
-    def train_on_differences(rounds: int, **options: Any) -> Arrays:
-        strategy = Robust(DifferenceAddingFedAvg(), "bounded_mean", f=F, **options)
-        return train_model(
-            strategy, lambda node, sent: {"w": compute_step(node, sent["w"])}, {"w": INITIAL_WEIGHTS}, rounds
-        )
-
-    train_on_differences(stop, checkpoint=tmp_path)
-    np.testing.assert_array_equal(train_on_differences(5, checkpoint=tmp_path)["w"], train_on_differences(5)["w"])
-
-
-@pytest.mark.parametrize("option", [None, "*"])
-def test_a_server_of_the_older_api_adds_them_itself(option: str | None) -> None:
+def test_a_server_of_the_older_api_adds_them_itself() -> None:
     clients, compute_step, w = SimpleClientManager(), make_client_step(INITIAL_WEIGHTS), INITIAL_WEIGHTS
     for cid in range(CLIENTS):
         clients.register(StubClientProxy(str(cid)))
-    strategy = legacy.Robust(older.FedAvg(), "bounded_mean", f=F, differences=option)
+    strategy = legacy.Robust(older.FedAvg(), "bounded_mean", f=F, differences="*")
     for number in range(1, ROUNDS + 1):
         results = [
             (client, FitRes(legacy.OK, ndarrays_to_parameters([compute_step(int(client.cid), w)]), 1, {}))

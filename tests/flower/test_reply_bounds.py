@@ -98,57 +98,24 @@ SMALL = ARRAYS | {"a": np.array([1.0, 0])}
 
 
 @pytest.mark.parametrize(
-    ("small", "large", "f", "reading", "after_proof"),
-    [
-        (3, 2, 1, "doubt", "differences"),
-        (3, 3, 1, "weights", "differences"),
-        (2, 3, 1, "weights", "weights"),
-        (2, 0, 2, "weights", "differences"),
-        (0, 2, 2, "weights", "differences"),
-    ],
+    ("small", "large", "f", "is_refused"),
+    [(3, 2, 1, True), (3, 3, 1, False), (2, 0, 1, False), (4, 0, 2, False), (5, 4, 2, True), (1, 2, 0, False)],
 )
-def test_only_a_majority_of_more_than_f_changes_how_replies_are_read(small, large, f, reading, after_proof):
-    reader = ReplyReader(None, OwnStep())
-    arguments = make_model().sent, make_replies((small, SMALL), (large, ARRAYS)), f
-    assert reader.read_replies(*arguments) == reading
-    reader._server_takes = "differences"
-    assert reader.read_replies(*arguments) == after_proof
+def test_only_a_majority_of_more_than_2f_differences_is_refused(small, large, f, is_refused):
+    replies = make_replies((small, SMALL), (large, ARRAYS))
+    with pytest.raises(FederationError, match=f"{small} of {small + large}") if is_refused else nullcontext():
+        ReplyReader(None, OwnStep()).check_replies(make_model().sent, replies, f, has_loss=False)
 
 
 @pytest.mark.parametrize(
-    ("reply", "after", "takes"),
-    [
-        ([0, 1], [0, 1.003], "weights"),
-        ([0, 1], [0, 1.005], "doubt"),
-        ([0, 1], [2, 0.5], "weights"),
-        ([0, 1], [4, 0.5], "differences"),
-        ([0, 1], [4.01, 0.5], "doubt"),
-        ([1, 0.01], [4.5, 0.005], "doubt"),
-        ([0, 399], [0, 399], "weights"),
-        ([0, 400], [0, 400], "doubt"),
-    ],
+    ("earlier", "is_refused"), [([4, 4], True), ([4, 4, 4], False), ([4, 4, 2], True), ([4, 4, nan], True)]
 )
-def test_the_next_model_shows_whether_the_strategy_replaces_or_adds(reply, after, takes):
-    reader = ReplyReader(None, OwnStep())
-    sent = make_model().sent
-    reader.record_result(sent, {"a": np.array(reply) - ARRAYS["a"]}, "weights")
-    reader.read_replies(make_model(a=np.array(after, float)).sent, [], 1)
-    assert reader._server_takes == takes
-
-
-@pytest.mark.parametrize(("senders", "is_open"), [(4, False), (5, True)])
-def test_a_buffer_is_left_to_the_strategy_only_if_more_than_2f_send_it(senders, is_open):
-    model = make_model()
-    ReplyReader(None).mark_differences(model, "differences", make_replies((senders, ARRAYS)), 2, keeps_buffers=False)
-    assert bool(model.open_buffers) == is_open
-
-
-@pytest.mark.parametrize(("senders", "are_differences"), [(2, False), (3, True)])
-def test_negative_variances_of_more_than_f_are_differences(senders, are_differences):
-    reader = ReplyReader(None, fixes_buffers=True)
-    replies = make_replies((senders, {"running_var": -np.ones(1)}), (2, {"running_var": np.zeros(1)}))
-    reader.read_buffers(make_model().sent, replies, 2)
-    assert reader.has_buffer_differences == are_differences
+def test_the_check_ends_after_three_rounds_of_clear_weights(earlier, is_refused):
+    reader, sent = ReplyReader(None, OwnStep()), make_model().sent
+    for value in earlier:
+        reader.check_replies(sent, make_replies((3, ARRAYS | {"a": np.array([value, 0])})), 1, has_loss=False)
+    with pytest.raises(FederationError, match="differences") if is_refused else nullcontext():
+        reader.check_replies(sent, make_replies((3, SMALL)), 1, has_loss=False)
 
 
 @pytest.mark.parametrize(
@@ -223,9 +190,6 @@ def test_too_few_replies_that_look_like_differences_skip_the_round():
     inner.check_missing_votes(make_replies((1, {"a": np.array([-4.0, 0])}), (1, {"a": np.array([inf, 0])})))
     with pytest.raises(RowsError, match="too few replies for"):
         inner.check_missing_votes(make_replies((1, {"a": np.array([-3.9, 0])})))
-    inner._model.differences = frozenset("a")
-    with pytest.raises(RowsError, match="differences="):
-        inner.check_missing_votes([])
 
 
 def test_f_failing_clients_cannot_end_a_run_whose_model_stays():
@@ -244,9 +208,8 @@ def test_f_failing_clients_cannot_end_a_run_whose_model_stays():
 
 def test_validation_refuses_replies_that_are_differences():
     strategy = Robust(OwnStep(fraction_evaluate=0.0), server_loss=lambda model: 1.0)
-    strategy._run.aggregator.reader._server_takes = "differences"
     grid = make_grid_from_update(lambda sent, place: {"a": np.zeros(2)}, n=3)
-    with pytest.raises(FederationError, match="look like gradients or differences"):
+    with pytest.raises(FederationError, match="for gradients, also remove server_loss"):
         run_strategy(strategy, grid, 1, to_record({"a": np.ones(2)}))
 
 

@@ -131,13 +131,15 @@ class TrialRun:
     def _choose_options(
         self, own: Any, strategy: Any, evaluate_fn: Any, find_loss: Callable[[], tuple[Any, str]]
     ) -> dict[str, Any]:
-        """Return the arguments of this column's `Robust`. `own` may be the app's, whose excluded nodes stay."""
+        """Return the arguments of this column's `Robust`. `own` may be the app's, whose declarations stay."""
         aggregator = self._aggregator
         is_private = bool(privacy.find_privacy_wrappers(strategy))
         if aggregator == VALIDATED and is_private:
             raise SpecError("Validation would void the app's differential privacy.")
         self._loss, self.note = choose_loss(aggregator, get_server_loss(own), evaluate_fn, find_loss, self._plan)
-        options = get_run(own).get_node_options() if isinstance(own, Robust) else {}
+        options: dict[str, Any] = {}
+        if isinstance(own, Robust):
+            options = get_run(own).get_node_options() | {"differences": get_run(own).aggregator.reader.patterns}
         rule = AUTO if aggregator == VALIDATED else aggregator
         if rule != AUTO:  # the others treat all nodes alike
             options.pop("trusted_nodes", None)

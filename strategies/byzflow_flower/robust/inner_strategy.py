@@ -163,8 +163,6 @@ class InnerStrategy:
         Clients of SCAFFOLD and FedNova send such. The model that was sent would be a large change for them.
         """
         sent = self._model.sent
-        if self._model.differences:
-            raise RowsError("too few replies, and the clients seem to send differences: name them with differences=")
         if not self._own_train:
             return
         for reply in replies:

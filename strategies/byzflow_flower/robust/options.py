@@ -28,10 +28,6 @@ def is_default(value: object) -> bool:
     return isinstance(value, _DefaultText)
 
 
-def is_explicit_median(buffers: object) -> bool:
-    return buffers == "median" and not is_default(buffers)
-
-
 def list_noise_conflicts(per_layer: bool, examples_cap: Any, sizes: Any, differences: Any, buffers: Any) -> list[str]:
     """Return the options that are set, and under which noise at the server gives no privacy guarantee."""
     conflicts = {
@@ -39,7 +35,7 @@ def list_noise_conflicts(per_layer: bool, examples_cap: Any, sizes: Any, differe
         "examples_cap": examples_cap is not None,
         "sizes": sizes is not None,
         "differences": bool(differences),
-        "buffers='median'": is_explicit_median(buffers),
+        "buffers='median'": buffers == "median" and not is_default(buffers),
     }
     return [name for name, is_set in conflicts.items() if is_set]
 
@@ -110,7 +106,7 @@ def check_kept_checkpoints(keep_checkpoints: object, checkpoint: object) -> None
 
 
 def parse_differences(differences: object, is_plain_mean: bool, has_noise: bool) -> tuple[str, ...] | None:
-    """Return the patterns of `differences`, or None if the replies are to decide."""
+    """Return the patterns of `differences`, or None if the replies must be checked."""
     if differences is not None:
         return parse_patterns("differences", differences)
     if is_plain_mean or has_noise:  # the mean is the same for both readings; no reply may change what epsilon covers

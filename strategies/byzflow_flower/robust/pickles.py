@@ -27,6 +27,7 @@ from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.sizes import SIZES_BY_NAME, NodeSizes
 from byzflow_flower.robust.step import RoundAggregator, choose_host
 from byzflow_flower.robust.stragglers import Stragglers
+from byzflow_flower.upgrade import upgrade_arguments
 
 Plain = dict[str, Any]
 SIZES = {"declared": NodeSizes, **SIZES_BY_NAME}
@@ -68,7 +69,6 @@ def pack_run(run: RobustRun) -> Plain:
         "sizes": next((name for name, kind in SIZES.items() if type(run.nodes.sizes) is kind), None),
         "noise": host.noise and host.noise.wrapper,
         "differences": host.reader.patterns,
-        "fixes_buffers": host.reader.fixes_buffers,
         "server_update": host.server_update,
         "server_loss": receiver.server_loss if host.validators is None else None,
         "client_loss": host.validators and host.validators.settings,
@@ -88,7 +88,7 @@ def pack_run(run: RobustRun) -> Plain:
 
 def unpack_run(plain: Plain) -> RobustRun:
     state = plain["state"]
-    run = _build_run(plain["arguments"])
+    run = _build_run(upgrade_arguments(plain["arguments"], state))
     for key, part in _get_parts(run).items():
         part.load_state_dict(state.get(key, {}))
     if "sent" in state:
@@ -140,7 +140,7 @@ def _build_run(arguments: Plain) -> RobustRun:
         from byzflow.actors.loss_pool import unpack_pool
 
         receiver.pool = unpack_pool(arguments["pool"], loss)
-    reader = ReplyReader(arguments["differences"], strategy, arguments["fixes_buffers"])
+    reader = ReplyReader(arguments["differences"], strategy)
     host = RoundAggregator(
         rule, receiver, model, nodes, noise, arguments["server_update"], wrapped.check_missing_votes, reader
     )

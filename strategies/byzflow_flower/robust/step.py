@@ -26,7 +26,6 @@ from byzflow.aggregation.update_warnings import Observation
 from byzflow.common.attributes import StoredPart
 from byzflow.common.name_lists import join_names
 from byzflow.engine.result import Aggregation
-from byzflow.engine.screening import ScreenedMixing
 from byzflow.errors import ByzflowError, FederationError, RowsError
 from byzflow.registry.auto import skip_filters
 from byzflow.verdicts.hosts import FLOWER, RoundHost
@@ -49,11 +48,6 @@ from byzflow_flower.robust.update_loss import UpdateLoss, choose_array_f
 
 if TYPE_CHECKING:
     from byzflow_flower.robust.strategy import Robust
-
-UNKNOWN_STEP = (
-    "server_loss adds updates to the model, and the replies look like gradients or differences: for differences, pass "
-    "differences='*'; for gradients, remove server_loss"
-)
 
 
 @dataclass(frozen=True)
@@ -90,7 +84,7 @@ class RoundAggregator(StoredPart):
     noise: ServerNoise | None
     server_update: Callable[[ArrayRecord], ArrayRecord] | None
     check_missing_votes: Callable[[Sequence[Reply]], None]
-    reader: ReplyReader = field(default_factory=lambda: ReplyReader(None))
+    reader: ReplyReader
     _usual_arrays = frozenset[str]()  # most replies of some round had them
 
     @property
@@ -207,7 +201,7 @@ class RoundAggregator(StoredPart):
 
 
 class _Replies(RoundUpdates):
-    """The valid replies of a round. The model and the reader keep whether they hold weights or differences."""
+    """The valid replies of a round."""
 
     def __init__(
         self, host: RoundAggregator, replies: list[Reply], rejected: Sequence[Rejection], settings: Robust
@@ -226,35 +220,26 @@ class _Replies(RoundUpdates):
         self.examples = [reply.examples for reply in replies]
         self.start = model.sent.arrays
         self.buffer_f = choose_array_f(receiver.operator, receiver.f, len(replies))
-        self._reading = host.reader.read_replies(model.sent, replies, self.buffer_f)
+        host.reader.check_replies(model.sent, replies, receiver.f, has_loss=receiver.server_loss is not None)
         keeps_buffers = settings.buffers == "server"
-        host.reader.mark_differences(model, self._reading, replies, receiver.f, keeps_buffers)
+        model.differences = host.reader.select_named_arrays(model.sent)
+        model.open_buffers = frozenset() if keeps_buffers else model.differences.intersection(model.sent.buffers)
         self.origin = model.origin.arrays
         if settings._buffer_rule == CLIPPED_MEAN and model.sent.buffers:
-            unclear = model.open_buffers - model.differences  # these may be values or differences
-            self.buffers = set(model.sent.buffers) - unclear
+            self.buffers = set(model.sent.buffers)
             sizes = self.find_sizes(replies)
             self.sizes = [sizes[node] for node in self.senders if node in sizes]
             self.member_sizes = host.participants.list_member_sizes(self.senders)
         if receiver.server_loss is not None and replies:
-            if self._reading == "differences" and isinstance(receiver.operator.parts[-1], ScreenedMixing):
-                raise FederationError(UNKNOWN_STEP)
             model.match_returned_arrays(replies, self.buffer_f)
             self._loss_buffers = compute_median_buffers(model.sent, [] if keeps_buffers else replies, self.buffer_f)
-            self._loss_buffers |= {name: self.start[name] for name in model.open_buffers}  # replies may be differences
+            self._loss_buffers |= {name: self.start[name] for name in model.open_buffers}  # replies are differences
 
     def aggregate(self, extras: dict[str, Any]) -> Aggregation:
         host = self._host
-        reader = host.reader
-        aggregate = partial(self._aggregate_consistently, extras | self._collect_extras())
-        step = aggregate()
-        if step.votes and reader.patterns is None:  # missing clients have voted for no change
+        step = self._aggregate_consistently(extras | self._collect_extras())
+        if step.votes and host.reader.patterns is None:  # missing clients have voted for no change
             host.check_missing_votes(self._replies)
-        reading = self._reading
-        if reading == "doubt":
-            step, reading = reader.choose_safe_reading(self._model, self._replies, step, aggregate)
-            self.origin = self._model.origin.arrays
-        reader.record_result(self._model.sent, step.value, reading)
         if host.noise is None:
             return step
         return host.noise.divide_by_sampled(step, len(self._replies), len(host.participants.requests))

@@ -72,7 +72,7 @@ def train_on_differences(rounds, scale):
         update = flower_tools.UPDATES[context.node_config["partition-id"]]
         return flower_tools.reply(message, {"num-examples": 10}, w=scale * np.array(update))
 
-    strategy = Robust(AddsReplies(fraction_evaluate=0.0), "auto", f=1, checkpoint="differences")
+    strategy = Robust(AddsReplies(fraction_evaluate=0.0), "auto", f=1, checkpoint="differences", differences="*")
     first = flower_tools.make_arrays(w=np.array([-10.0, 20.0]))
     result = strategy.start(grid=flower_tools.make_grid(app), initial_arrays=first, num_rounds=rounds)
     return {"rule": str(strategy.operator), "w": result.arrays["w"].numpy()}
