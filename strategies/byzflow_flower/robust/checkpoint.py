@@ -16,6 +16,7 @@ from byzflow.aggregation.state import as_checkpoint_error, has_checkpoint
 from byzflow.checkpoints.global_model import GLOBAL_MODEL_FILE, encode_global_model
 from byzflow.checkpoints.run_folder import ACCOUNTANT, DISCARDED, FLOWER_FILE, RunFolder, WarnOnce
 from byzflow.common.output_files import keep_earlier_result, replace_file
+from byzflow.common.partial_state import FROZEN_KEY
 from byzflow.errors import CheckpointError, FederationError, NotWritten
 from byzflow.verdicts.recovery import format_exclusion
 from byzflow.verdicts.rounds import FLOWER
@@ -142,6 +143,7 @@ class ResumableRun(Strategy):
             self._settings.load(saved)
             self._attributes = saved["strategy"]
             self._attack_state = saved.get("attack", {})
+            self._run.aggregator.frozen_checksums = saved.get("metadata", {}).get(FROZEN_KEY, "")
             self._restore_strategies()
             self._run.nodes.set_state(saved["kept"]["nodes"])
             self._run.restore_state(self.strategy, saved["kept"]["memory"], self.file)
@@ -275,6 +277,8 @@ class ResumableRun(Strategy):
             "kept": {"nodes": self._run.nodes.get_state(), "memory": self._run.collect_state(self.strategy)},
             ACCOUNTANT: None if self._noise is None else self._noise.dump_accountant(),
         }
+        if checksums := self._run.aggregator.frozen_checksums:
+            state["metadata"] = {FROZEN_KEY: checksums}
         if self._discarded_rounds is not None:
             state[DISCARDED] = self._discarded_rounds
         if self._attacking_grid is not None and (attack_state := self._attacking_grid._get_attack_state()):

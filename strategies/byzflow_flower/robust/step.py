@@ -41,7 +41,7 @@ from byzflow_flower.robust.observation import observe_replies, read_loss
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.parts import SERVER, aggregate_parts
 from byzflow_flower.robust.privacy import ServerNoise
-from byzflow_flower.robust.replies import NO_REPLY, Reply, keeps_client_vectors
+from byzflow_flower.robust.replies import NO_REPLY, Reply, find_common_checksums, keeps_client_vectors
 from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.update_loss import UpdateLoss, choose_array_f
@@ -76,7 +76,7 @@ class RoundAggregator(StoredPart):
     `check_missing_votes` raises RowsError if missing clients cannot vote for no change beside these replies.
     """
 
-    STORED: ClassVar = {"usual_arrays": "_usual_arrays"}
+    STORED: ClassVar = {"usual_arrays": "_usual_arrays", "frozen": "frozen_checksums"}
     rule: RoundSettings
     receiver: Receiver
     model: ServerModel
@@ -86,6 +86,7 @@ class RoundAggregator(StoredPart):
     check_missing_votes: Callable[[Sequence[Reply]], None]
     reader: ReplyReader
     _usual_arrays = frozenset[str]()  # most replies of some round had them
+    frozen_checksums = ""  # of the parameters that do not travel, as most clients have them
 
     @property
     def validators(self) -> Validators | None:
@@ -111,6 +112,8 @@ class RoundAggregator(StoredPart):
         step, record = receiver.run_round(updates)
         rejected = rejected + list(updates.faulty.values())
         accepted = [reply for row, reply in enumerate(replies) if row not in updates.faulty]
+        if len({reply.node_id for reply in accepted}) > 2 * updates.buffer_f:  # so most of them are honest
+            self.frozen_checksums = find_common_checksums(accepted)
         if is_first:
             self._raise_if_all_failed(len(accepted), rejected, receiver.f)
         if self.validators is not None:
