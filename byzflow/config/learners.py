@@ -20,6 +20,7 @@ from byzflow.config.data import SERVER, VALIDATION, Pair, load_with_holdouts
 from byzflow.config.inputs import find_moments, make_augmentation, standardize_data
 from byzflow.config.own_code import import_attribute
 from byzflow.config.resolved import Resolved
+from byzflow.config.run_settings import compute_data_digest
 from byzflow.config.tasks import has_site_metrics, make_site_names, make_task, select_site_test_data
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import DataError, SpecError, format_error
@@ -75,6 +76,8 @@ class Learners:
     validation: Pair | None = field(default=None, kw_only=True)
     moments: Moments | None = field(default=None, kw_only=True)
     """The means and deviations by which all inputs are standardised."""
+    data_digest: str = field(default="", kw_only=True)
+    """Identifies the samples of a run with a checkpoint."""
 
     @classmethod
     @create_on_cpu
@@ -83,6 +86,7 @@ class Learners:
         config = resolved.config
         attacks = _assign_attacks(resolved)
         split, holdouts = load_with_holdouts(config, resolved.description)
+        digest = "" if config.federation.checkpoint is None else compute_data_digest(config, split, holdouts)
         moments = find_moments(config, split)
         if moments is not None:
             split, holdouts = standardize_data(split, holdouts, moments)
@@ -105,7 +109,7 @@ class Learners:
         shared_settings |= _collect_training_settings(resolved, split, moments)
         # All processes know the seed, so they could subtract noise that it gives. Without noise, runs can repeat.
         has_noise = can_draw_random_numbers(module) or shared_settings["augment"] is not None
-        hides_noise = has_noise and is_deployed and not config.federation.has_seed
+        hides_noise = has_noise and is_deployed
 
         def make_settings(data: Pair, test: Pair, seed_offset: int) -> dict[str, Any]:
             local_steps = _count_local_steps(config, len(data[1]))
@@ -146,7 +150,9 @@ class Learners:
         names: Mapping[NodeId, str] = {}
         if by_site:
             names = make_site_names(config, split, {node: part for node, (part, _) in parts.items()})
-        return cls(split, makers, samples, server, aim, task, names, validation=validation, moments=moments)
+        return cls(
+            split, makers, samples, server, aim, task, names, validation=validation, moments=moments, data_digest=digest
+        )
 
     def compute_sample_weights(self, resolved: Resolved) -> dict[NodeId, float]:
         """Return the weight of each node by its samples, at most twice the median; nothing if all count alike.
