@@ -148,7 +148,7 @@ def score_model(table: Table, test: Rows, folder: Path) -> dict[str, float]:
 
 
 def make_settings(table: Table, count: int, folder: Path) -> dict[str, Any]:
-    data = {"label": table.label, "task": "regression" if table.is_regression else "classification"}
+    data = {"label": table.label, "person": "row", "task": "regression" if table.is_regression else "classification"}
     model = {"name": "linear", "file": str(folder / "model.safetensors")}
     return {"nodes": {"count": count}, "data": data, "model": model}
 

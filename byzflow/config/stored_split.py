@@ -1,6 +1,6 @@
 """Record how a run splits its files into training and test data, so that no stored run gets another split.
 
-The settings alone do not show that: the names of columns and files decide too.
+The settings alone do not show that: the names of files decide too.
 """
 
 from __future__ import annotations
@@ -10,22 +10,16 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.config.config import Config, is_data_path, replace_keys
-from byzflow.config.data import (
-    has_data_files,
-    is_person_column,
-    load_configured_description,
-    make_read_options,
-    may_have_people,
-)
-from byzflow.errors import ByzflowError, SpecError
-from byzflow.learning.data_files import splits_by_person
+from byzflow.config.data import has_data_files, may_have_people
+from byzflow.errors import SpecError
 from byzflow.learning.description.schema import Description, fold_name
 from byzflow.learning.partitions import OWN
-from byzflow.learning.readers.columns import PERSON_REASON, SPLIT_PERSON_REASON
+from byzflow.learning.readers.columns import PERSON_REASON
 from byzflow.learning.readers.dispatch import has_unpaired_test_files
 
 # Keys in the metadata of a checkpoint.
 SPLIT = "split"
+PERSON = "person"
 TEST_FILES = "test_files"
 
 
@@ -38,8 +32,8 @@ def make_split_metadata(
 ) -> dict[str, str]:
     """Return the entries of a checkpoint that show its split. A resumed run keeps the `stored` ones."""
     if stored:
-        return {key: stored[key] for key in (SPLIT, TEST_FILES) if key in stored}
-    metadata = {}
+        return {key: stored[key] for key in (SPLIT, PERSON, TEST_FILES) if key in stored}
+    metadata = {} if config.data.person is None else {PERSON: str(config.data.person)}
     if config.data.split != "rows" and may_have_people(config, description):
         metadata[SPLIT] = "person"
     if is_folder(config):
@@ -53,6 +47,8 @@ def keep_split(config: Config, stored: Mapping[str, str] | None, description: De
         return config
     if stored is not None and is_folder(config):
         config = _keep_test_files(config, stored)
+    if stored is not None and PERSON in stored:
+        config = _keep_person(config, stored[PERSON])
     data = config.data
     if agrees_on_description(config):  # workers have no checkpoint, but the server sends them its description
         splits_rows = description is not None and data.split is None and _shows_split_of_rows(config, description)
@@ -69,12 +65,15 @@ def keep_split(config: Config, stored: Mapping[str, str] | None, description: De
 
 
 def _shows_split_of_rows(config: Config, description: Description) -> bool:
-    if config.data.person is not None:
-        reasons = {fold_name(column.name): column.reason for column in description.columns}
-        return reasons.get(fold_name(str(config.data.person))) == PERSON_REASON
-    if any(column.reason == SPLIT_PERSON_REASON for column in description.columns):
-        return False
-    return any(map(is_person_column, description.columns))
+    reasons = {fold_name(column.name): column.reason for column in description.columns}
+    return reasons.get(fold_name(str(config.data.person))) == PERSON_REASON
+
+
+def _keep_person(config: Config, person: str) -> Config:
+    given = config.data.person
+    if given is not None and fold_name(str(given)) != fold_name(person):
+        raise SpecError(f'data.person: the checkpoint has "{person}", got "{given}": set that value, or do not resume')
+    return replace_keys(config, "data", person=person) if given is None else config
 
 
 def _keep_test_files(config: Config, stored: Mapping[str, str]) -> Config:
@@ -88,8 +87,10 @@ def _keep_test_files(config: Config, stored: Mapping[str, str]) -> Config:
 
 def resolve_split_settings(config: Config, table: Mapping[str, Any]) -> dict[str, Any]:
     """Return the table `data` for the id of a sweep's run, with `split` and `test_files` only if they matter."""
+    from byzflow.upgrade.people import holds_out_recognized_people
+
     settings = dict(table)
-    if config.data.person is None:
+    if config.data.person is None:  # only stored runs lack it
         settings.pop("split", None)
         if holds_out_recognized_people(config):
             settings["split"] = "person"
@@ -106,18 +107,3 @@ def is_folder(config: Config) -> bool:
 
 def finds_unpaired_test_files(config: Config) -> bool:
     return is_folder(config) and has_unpaired_test_files(Path(config.data.name), str(config.data.label or ""))
-
-
-def holds_out_recognized_people(config: Config) -> bool:
-    """Return whether a run splits by a column that only its name shows to be the person. False if its data fail."""
-    data = config.data
-    if data.person is not None or data.reader is not None or not is_data_path(data.name):
-        return False
-    try:
-        options = make_read_options(config)
-        description = load_configured_description(config)
-        if description is not None:
-            options = description.adapt_read_options(options)
-        return splits_by_person(Path(data.name), options, data.validation is not None or data.own_test is not None)
-    except ByzflowError:
-        return False

@@ -42,7 +42,7 @@ MAX_FLEET_RUNS = 24  # runs of a fleet: more save little time, and a break loses
 COMMON_KEYS = (
     "federation.rounds", "metrics.every", "model.name", "data.name", "data.features", "data.classes",
     "training.batch_size", "training.local_steps", "training.server_lr", "training.server_momentum",
-    "data.label", "data.task",
+    "data.label", "data.task", "data.person", "data.split",
 )  # fmt: skip
 """The keys that all runs of a fleet have in common."""
 SUPPORTED_KEYS = {

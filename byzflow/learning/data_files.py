@@ -29,15 +29,15 @@ from byzflow.learning.description.encoding import (
 from byzflow.learning.description.inference import Task, describe_file
 from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units
 from byzflow.learning.description.schema import Description, Input, Label, fold_name, join_words
-from byzflow.learning.description.screening import Screen, format_doubt, format_warnings
-from byzflow.learning.description.site_tables import describe_sites, has_sites, name_groups
-from byzflow.learning.person_split import (
-    Indices,
-    are_numbered_at_each_site,
-    count_shared_people,
-    number_people,
-    split_by_person,
+from byzflow.learning.description.screening import (
+    Screen,
+    ask_for_person,
+    check_headers,
+    format_disclosure,
+    format_warnings,
 )
+from byzflow.learning.description.site_tables import describe_sites, has_sites, name_groups
+from byzflow.learning.person_split import Indices, count_shared_people, number_people, split_by_person
 from byzflow.learning.readers.columns import format_reason
 from byzflow.learning.readers.dispatch import read_samples
 from byzflow.learning.samples import EACH_ROW, Numbers, ReadOptions, Samples, Words
@@ -85,6 +85,8 @@ def read_raw(path: Path, options: ReadOptions) -> tuple[Samples, Samples | None]
     if samples.array is not None and (options.person or options.inputs is not None):
         key = "data.person" if options.person else "data.inputs"
         raise DataError(f"{path} has images or arrays, and {key} names columns of a table: remove this key")
+    if options.needs_person and not options.person and samples.array is None and len(samples):
+        raise DataError(f"{path}: {ask_for_person(samples)}")
     return as_table(samples), None if test is None else as_table(test)
 
 
@@ -141,10 +143,11 @@ def _read_cached(
     with prefix_errors_with_path(path):
         if description is not None and not len(samples) and test is None:
             return make_empty_split(description)
-        people = find_people(samples, options)
+        people = number_people(samples, options.person)
+        held_people = None if options.splits_rows else people
         if test is None:
             is_tiny_site = description is not None and not round(len(samples) * test_share)
-            rows, test_rows = _split_samples(samples, people, seed, 0 if is_tiny_site else test_share)
+            rows, test_rows = _split_samples(samples, held_people, seed, 0 if is_tiny_site else test_share)
         else:
             rows, test_rows = np.arange(len(samples)), np.arange(len(test))
         if description is None:
@@ -154,21 +157,23 @@ def _read_cached(
             description = _infer_description(path, samples, test, rows, options, task, scales_words)
             if any(column.width and column.name in samples.unused for column in description.columns):
                 samples, test = read_raw(path, description.adapt_read_options(options))  # each site has few words
-        screen = Screen(samples, options, is_site=True)  # for the words that a warning may show
+        screen = Screen(samples, options)  # for the words that a warning may show
         x, y, rows, findings = _encode_rows(path, description, samples, rows, screen)
         test_samples = samples if test is None else test
         test_x, test_y, test_rows, test_findings = _encode_rows(path, description, test_samples, test_rows, screen)
         _check_columns(path, description, samples, findings, test_findings, screen)
-    if test is None:
-        _warn_of_people_in_both_sets(path, samples, rows, test_rows, options)
-    elif not options.splits_rows:
-        _warn_of_people_in_test_files(path, screen.get_person_column(), options)
+    if test is not None:
+        _warn_of_people_in_test_files(path, options)
+    elif people is not None and np.isin(people[test_rows], people[rows]).any():
+        _warn_of_people_in_both_sets(path, options)
     for name, count in test_findings.missing.items():
         findings.missing[name] += count
     labels = torch.cat([y, test_y])
     notes = (*samples.notes, *(() if test is None else test.notes))
     summary = _format_summary(path, description, len(labels), findings, notes)
     lines = [summary, *_format_column_lines(description, findings), _format_label_line(description, labels)]
+    if description.columns:
+        lines.append(f"model files and checkpoints store {format_disclosure(description)}")
     groups = _encode_groups(path, samples, rows, test_samples, test_rows, options)
     if groups and samples.array is None and len(groups["group_names"]) <= MAX_COMPARED_SITES:
         sites = Words(groups["groups"].numpy(), tuple(f"site {name}" for name in groups["group_names"]))
@@ -177,7 +182,7 @@ def _read_cached(
     split = _make_split(description, (x, y), (test_x, test_y), told="\n".join(lines), **groups)
     if samples.are_groups_files:
         split = mark_groups_as_files(split)
-    return split if people is None else attach_people(split, people[rows])
+    return split if held_people is None else attach_people(split, held_people[rows])
 
 
 def _split_samples(samples: Samples, people: Indices | None, seed: int, share: float) -> tuple[Indices, Indices]:
@@ -192,53 +197,18 @@ def _split_samples(samples: Samples, people: Indices | None, seed: int, share: f
     return rows, test_rows
 
 
-def find_people(samples: Samples, options: ReadOptions) -> Indices | None:
-    """Return the person of each row if whole people are held out, and None if single rows are."""
+def _warn_of_people_in_both_sets(path: Path, options: ReadOptions) -> None:
+    step = "a site needs two people to test on one of them"
     if options.splits_rows:
-        return None
-    if options.person:
-        return number_people(samples, options.person)
-    people = number_people(samples, Screen(samples, options, is_site=True).get_person_column())
-    if people is None or not people.any():  # one id for all rows names the site
-        return None
-    return None if are_numbered_at_each_site(people, samples) else people
-
-
-def splits_by_person(path: Path, options: ReadOptions, has_further_holdouts: bool) -> bool:
-    """Return whether a run holds out whole people: for its test set, or for further sets of its training data."""
-    stamp = path.stat()
-    has_people, has_test_set = _inspect_split(path, (stamp.st_mtime_ns, stamp.st_size), options)
-    return has_people and (has_further_holdouts or not has_test_set)
-
-
-@lru_cache(maxsize=64)
-def _inspect_split(path: Path, stamp: tuple[int, int], options: ReadOptions) -> tuple[bool, bool]:
-    samples, test = read_raw(path, options)
-    return find_people(samples, options) is not None, test is not None
-
-
-def _warn_of_people_in_both_sets(
-    path: Path, samples: Samples, rows: Indices, test_rows: Indices, options: ReadOptions
-) -> None:
-    person = "" if options.person == EACH_ROW else options.person
-    people = find_people(samples, replace(options, person=person, splits_rows=False))
-    if people is None:
-        return
-    if options.person == EACH_ROW:
-        step = "set data.person to the column that identifies them"
-    elif options.splits_rows:
         step = 'start a new run with data.split = "person" to test on other people'
-    else:
-        step = "a site needs two people to test on one of them"
-    if np.isin(people[test_rows], people[rows]).any():
-        _warn_once(f"{path}: the same people are in the training and test sets, so metrics may be too good: {step}")
+    _warn_once(f"{path}: the same people are in the training and test sets, so metrics may be too good: {step}")
 
 
-def _warn_of_people_in_test_files(path: Path, person: str, options: ReadOptions) -> None:
-    if person in ("", EACH_ROW):
+def _warn_of_people_in_test_files(path: Path, options: ReadOptions) -> None:
+    if options.person in ("", EACH_ROW) or options.splits_rows:
         return
     try:
-        train, test = read_raw(path, replace(options, keep=(person,)))
+        train, test = read_raw(path, replace(options, keep=(options.person,)))
     except DataError:  # a test file needs no ids
         return
     if test is not None and (count := count_shared_people(train, test)):
@@ -261,11 +231,10 @@ def _infer_description(
     if has_sites(samples, options):
         description, warnings = describe_sites(samples, test, rows, task, options, sorts_words=not scales_words)
     else:
-        screen = Screen(samples, options, is_site=False)
+        screen = Screen(samples, options)
         description = describe_file(samples, test, rows, task, options.missing_everywhere, options.min_rows, screen)
         warnings = [*format_warnings(screen.list_warned())]
-        if screen.doubted:
-            warnings.append(format_doubt(screen.doubted))
+    check_headers(samples, description, options, [name for name, _ in options.kinds])
     for line in warnings:
         _warn_once(f"{path}: {line}")
     if not scales_words:
@@ -359,8 +328,7 @@ def _check_columns(
     if train.absent:
         log.warning("%s lacks the columns %s: their values count as missing%s", path, absent, hint)
     described = {fold_name(column.name) for column in description.columns}
-    others = [name for name in samples.columns if fold_name(name) not in described]
-    if others := [name for name in others if not screen.explain_if_unused(name)]:
+    if others := [name for name in samples.columns if fold_name(name) not in described]:
         log.warning("%s: the columns %s are not used, because the description lacks them", path, join_words(others))
     for name, words in (train.unknown | test.unknown).items():
         shown = _join_shown_words(words, screen.list_shown_words(name))

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from itertools import pairwise
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from byzflow.learning.description.people import Key, is_discrete
-from byzflow.learning.description.schema import fold_name
+from byzflow.learning.description.screening import encode_people
 from byzflow.learning.partitions import hold_out
 from byzflow.learning.readers.cells import MISSING
-from byzflow.learning.samples import Numbers, Samples
+from byzflow.learning.samples import Samples
 
 log = logging.getLogger("byzflow.data")
 Indices = NDArray[np.int64]
@@ -25,33 +23,15 @@ def number_people(samples: Samples, column_name: str) -> Indices | None:
 
     People are numbered as they first appear. The reader's codes may be hashes, which differ between processes.
     """
-    for name, column in (*samples.hidden, *samples.columns.items()):
-        if fold_name(name) != fold_name(column_name):
-            continue
-        key = Key(name, column)
-        if key.sizes.max(initial=0) > 1:
-            has_id = key.codes >= 0
-            first_rows = np.unique(key.codes[has_id], return_index=True)[1]
-            numbers = first_rows.argsort().argsort()
-            return np.where(has_id, numbers[key.codes], key.count + np.arange(len(column)))
-    return None
-
-
-def are_numbered_at_each_site(people: Indices, samples: Samples) -> bool:
-    """Return whether ids repeat only because each site numbers its rows from the same start.
-
-    Each site then has an id once, and no id that a larger site lacks, and the classes of an id agree only by chance.
-    A target with fractions cannot show that, so its equal ids are one person.
-    """
-    if samples.groups is None or samples.labels is None or not is_discrete(samples.labels):
-        return False
-    sites = np.unique(samples.groups, return_inverse=True)[1]
-    if len(np.unique(people * len(people) + sites)) < len(people):
-        return False
-    ids_by_site = sorted((people[sites == site] for site in range(sites.max() + 1)), key=len)
-    if not all(np.isin(smaller, larger).all() for smaller, larger in pairwise(ids_by_site)):
-        return False
-    return not Key("", Numbers(people)).is_related_to(samples.labels)
+    codes = encode_people(samples, column_name)
+    if codes is None:
+        return None
+    has_id = codes >= 0
+    first_rows = np.unique(codes[has_id], return_index=True)[1]
+    if len(first_rows) == has_id.sum():
+        return None
+    numbers = first_rows.argsort().argsort()
+    return np.where(has_id, numbers[codes], len(numbers) + np.arange(len(codes)))
 
 
 def count_shared_people(train: Samples, test: Samples) -> int:

@@ -127,18 +127,18 @@ class ReadOptions:
     trained_decimal: str | None = None
     """For prediction: the decimal mark of the training, or "" if it is unknown. Other rows then decide no value."""
     person: str = ""
-    """The column that tells which rows belong to one person. Default: one with a name such as "patient_id".
+    """The column that tells which rows belong to one person. Default: rows count as people.
 
     `EACH_ROW` declares that each row is another person, unless a column has that name.
     """
     inputs: tuple[str, ...] | None = None
-    """The only columns to learn from. Default: all but those that may be ids, names or free text."""
+    """The only columns to learn from. Default: all but ids, dates and free text."""
     trained_moments: tuple[tuple[str, float, float], ...] = ()
     """For prediction: name, centre and scale of each column of numbers. They stand in for an unknown decimal mark."""
     splits_rows: bool = False
     """Whether single rows are held out for the test, although a column identifies the person."""
-    screens_as_sites: bool = False
-    """Whether a simulation has exactly the columns, categories and classes on which deployed sites would agree."""
+    needs_person: bool = False
+    """Whether a table is refused without `person`."""
     encoding: str = ""
     """The encoding of text tables. Default: UTF-8."""
     test_files: bool | None = None

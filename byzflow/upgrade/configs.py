@@ -11,27 +11,47 @@ from typing import Any
 from byzflow.config.config import Config, is_data_path, replace_keys
 from byzflow.config.data import FILE_KEYS, has_data_files, make_read_options
 from byzflow.config.resolved import Resolved
-from byzflow.config.stored_split import TEST_FILES, finds_unpaired_test_files, holds_out_recognized_people, is_folder
+from byzflow.config.stored_split import PERSON, TEST_FILES, agrees_on_description, finds_unpaired_test_files, is_folder
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import SpecError
 from byzflow.federation.runtime.saved_run import SavedRun
 from byzflow.learning import data_files, datasets
 from byzflow.learning.description.schema import Description
-from byzflow.learning.readers.columns import FEW_REPEATS_REASON
-from byzflow.learning.readers.personal_columns import PERSONAL_KINDS
-from byzflow.learning.samples import Kind, Words
+from byzflow.learning.readers.columns import FEW_REPEATS_REASON, SPLIT_PERSON_REASON
+from byzflow.learning.samples import EACH_ROW, Kind, Words
+from byzflow.learning.trained_model import DESCRIPTION
+from byzflow.upgrade.people import find_person, holds_out_recognized_people
 
 log = logging.getLogger("byzflow")
-LEGACY_KINDS: dict[str, Kind] = {"it holds ids": "number", FEW_REPEATS_REASON: "word", **PERSONAL_KINDS}
+LEGACY_KINDS: dict[str, Kind] = {"it holds ids": "number", FEW_REPEATS_REASON: "word"}
 """Columns that version 0.1 took as inputs, by the reason for which they are unused now."""
 LEGACY_STEP = "all nodes set data.name to a function that returns byzflow.upgrade.tables.load_split(FILE, ...)"
 
 
 def complete_metadata(config: Config, metadata: Mapping[str, str]) -> Mapping[str, str]:
     """Return a checkpoint's metadata with today's keys. Up to 0.15, test files counted only beside "train" files."""
-    if TEST_FILES in metadata or not is_folder(config):
-        return metadata
-    return {**metadata, TEST_FILES: "false" if finds_unpaired_test_files(config) else "true"}
+    from byzflow.config.resume import find_saved_run
+
+    completed = dict(metadata)
+    if TEST_FILES not in metadata and is_folder(config):
+        completed[TEST_FILES] = "false" if finds_unpaired_test_files(config) else "true"
+    saved = find_saved_run(config)
+    lacked_person = config.data.person is None or (saved is not None and saved.settings.get("data.person") == "None")
+    if PERSON not in metadata and lacked_person and (person := _find_stored_person(config, metadata)):
+        completed[PERSON] = person
+    return completed
+
+
+def _find_stored_person(config: Config, metadata: Mapping[str, str]) -> str | None:
+    """Return the value of `data.person` for a run that began without it; None unless its data are a table."""
+    description = Description.from_json(metadata[DESCRIPTION]) if DESCRIPTION in metadata else None
+    if description is not None and description.array is not None:
+        return None
+    person = find_person(config, description)[0]
+    if person is not None and description is not None and agrees_on_description(config):
+        splits_people = any(column.reason == SPLIT_PERSON_REASON for column in description.columns)
+        return person if splits_people else EACH_ROW
+    return person
 
 
 def apply_earlier_split(config: Config) -> Config:

@@ -70,7 +70,7 @@ def match_for_training(
 ) -> StoredPlan:
     """Return the plan with which a sweep goes on. Runs with earlier defaults are trained again."""
     if _has_only_todays_runs(plan, stored_ids):
-        return StoredPlan(plan)
+        return StoredPlan(_keep_people(plan, stored_ids))
     notes = []
     if not again and (translation := find_earlier_translation(plan, file, overrides, stored_ids)):
         plan = translation
@@ -81,7 +81,7 @@ def match_for_training(
     is_finished = all(_is_stored(run, stored_ids) for run in begun.runs)
     if begun is not plan and (again or not is_finished):
         notes.append(EARLY_EXCHANGE)
-    return StoredPlan(begun, _map_ids(begun), notes)
+    return StoredPlan(_keep_people(begun, stored_ids), _map_ids(begun), notes)
 
 
 def match_for_report(plan: Plan, file: str, overrides: Sequence[str], stored_ids: Collection[str]) -> StoredPlan:
@@ -91,7 +91,7 @@ def match_for_report(plan: Plan, file: str, overrides: Sequence[str], stored_ids
         plan = replace(plan, runs=tuple(map(_replace_removed_rule, plan.runs)))
         notes.append("validated_mean is removed. The report shows its stored runs: write vetted_mean to train more")
     if _has_only_todays_runs(plan, stored_ids):
-        return StoredPlan(plan, notes=notes)
+        return StoredPlan(_keep_people(plan, stored_ids), notes=notes)
     if translation := find_earlier_translation(plan, file, overrides, stored_ids):
         plan = translation
         notes.append(EARLIER_TRANSLATION)
@@ -103,7 +103,7 @@ def match_for_report(plan: Plan, file: str, overrides: Sequence[str], stored_ids
         plan = replace(plan, runs=tuple(runs))
         notes.append(f"{_describe_runs(earlier)}. The report shows them, and `byzflow sweep` trains them anew")
     plan = match_early_exchange(plan, stored_ids)
-    return StoredPlan(plan, _map_ids(plan), notes)
+    return StoredPlan(_keep_people(plan, stored_ids), _map_ids(plan), notes)
 
 
 def select_stored_part(
@@ -155,12 +155,35 @@ def _has_only_todays_runs(plan: Plan, stored_ids: Collection[str]) -> bool:
     return {run.id for run in plan.runs}.issuperset(stored_ids)
 
 
+# Tables without `data.person` up to 0.16
+
+
+def _keep_people(plan: Plan, stored_ids: Collection[str]) -> Plan:
+    """Return a begun sweep with the column that it took for the person. Its runs keep their ids."""
+    lacks_person = any(run.config.data.person is None and is_data_path(run.config.data.name) for run in plan.runs)
+    if not lacks_person or not any(_is_stored(run, stored_ids) for run in plan.runs):
+        return plan
+    return replace(plan, runs=tuple(map(_keep_person, plan.runs)))
+
+
+def _keep_person(run: PlannedRun) -> PlannedRun:
+    from byzflow.learning.samples import EACH_ROW
+    from byzflow.upgrade.people import find_person
+
+    data = run.config.data
+    person = find_person(run.config)[0] if data.person is None else None
+    if person is None:
+        return run
+    config = replace_keys(run.config, "data", person=person, split="rows" if person == EACH_ROW else data.split)
+    return _PinnedRun(run.point, config, run.auto, run.exchange_source, run.id)
+
+
 # The ids and the exchange of early 0.1
 
 
 @dataclass(frozen=True)
 class _PinnedRun(PlannedRun):
-    """A run with a removed setting, from which today's code cannot compute its id. It is only reported."""
+    """A run with a removed setting, or without a required one, from which today's code cannot compute its id."""
 
     stored_id: str = ""
 
@@ -291,7 +314,7 @@ def _describe_runs(earlier: Mapping[int, _EarlierRun]) -> str:
 
 def _describe_unused_runs(earlier: Mapping[int, _EarlierRun]) -> str:
     note = f"{_describe_runs(earlier)}. They stay in the database"
-    if any(old.run.config.data.reader for old in earlier.values()):
+    if any(old.run.config.data.reader or old.run.config.data.screening for old in earlier.values()):
         return note
     if any(old.settings for old in earlier.values()):
         return f"{note}: set these values in the file, and `byzflow report` shows them"
@@ -308,6 +331,8 @@ def _list_earlier_runs(run: PlannedRun) -> Iterator[_EarlierRun]:
         yield earlier
         if is_data_path(run.config.data.name):
             yield _apply_legacy_reader(earlier)
+            yield _apply_screening(_EarlierRun(run, ()))
+            yield _apply_screening(earlier)
         if run.auto is not None and run.auto.kind == "validated":
             for rule in REMOVED_AUTO_RULES:
                 spec = _expand_earlier_auto(run, resolved, rule)
@@ -367,6 +392,13 @@ def _apply_legacy_reader(earlier: _EarlierRun) -> _EarlierRun:
     settings["data"]["reader"] = "legacy"
     others = (setting for setting in earlier.settings if setting not in split_settings)
     return _EarlierRun(_pin(earlier.run, config, settings), (*others, 'data.reader = "legacy"'))
+
+
+def _apply_screening(earlier: _EarlierRun) -> _EarlierRun:
+    settings = identity.resolve_id_settings(earlier.run.config)
+    settings["data"]["screening"] = "sites"
+    config = replace_keys(earlier.run.config, "data", screening="sites")
+    return _EarlierRun(_pin(earlier.run, config, settings), (*earlier.settings, 'data.screening = "sites"'))
 
 
 def _names_removed_rule(run: PlannedRun) -> bool:

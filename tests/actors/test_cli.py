@@ -88,7 +88,9 @@ def test_client_and_server_authenticate_by_keys(tmp_path: Path) -> None:
         assert json.loads(sweep_result.stdout)["accuracy"] > 0
         for folder in ("open", "private"):
             settings = [line for line in SWEEP.splitlines() if not line.startswith("data")]
-            (tmp_path / folder / "sweep.toml").write_text("\n".join(['data.name = "table.csv"', *settings]))
+            (tmp_path / folder / "sweep.toml").write_text(
+                "\n".join(['data.name = "table.csv"', 'data.person = "row"', *settings])
+            )
             sweep_result = invoke_cli(
                 "sweep", str(tmp_path / folder / "sweep.toml"), "--on", url, "--keys", client_keys, "--jobs", "1"
             )

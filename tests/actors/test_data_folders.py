@@ -36,6 +36,8 @@ def server_folder(tmp_path, monkeypatch):
 def train_and_get_error(settings):
     """Return the error of a small run with these dotted keys."""
     config = {"federation": {"rounds": 1}, "nodes": {"count": 3}, "model": {"name": "softmax"}}
+    if settings.get("data.name", "").endswith(".csv"):
+        config["data"] = {"person": "row"}
     for key, value in settings.items():
         section, name = key.split(".")
         config.setdefault(section, {})[name] = value

@@ -31,7 +31,8 @@ from tests.released.releases import FOLDER as RELEASED
 CONTROL_TEXT = "\x1b]0;title\x07\x9b2J\u202e[/odd]"
 CLASSES = ("ill", "well", f"{CONTROL_TEXT}x")
 TABLE = "age,outcome\n" + "".join(f"{20 + k * 7 % 61}.5,{CLASSES[k % 3]}\n" for k in range(120))
-RUN_CONFIG = 'federation.rounds = 1\ndata = {name = "table.csv", label = "outcome"}\nmodel.file = "m.safetensors"\n'
+RUN_CONFIG = 'federation.rounds = 1\ndata = {name = "table.csv", label = "outcome", person = "row"}\n'
+RUN_CONFIG += 'model.file = "m.safetensors"\n'
 CONTROL_PATTERN = re.compile("[\x1b\x07\x9b\u202e]")
 
 
@@ -244,7 +245,7 @@ def test_an_audit_has_its_own_colours_and_no_others():
 @pytest.mark.medium
 def test_sweeps_and_reports_print_no_control_character():
     Path("table.csv").rename(name := "t\x9b\u202e.csv")
-    sweep = f'[sweep.each]\n"data.name" = ["{name}"]\n"aggregation.aggregator" = ["mean"]\n'
+    sweep = f'data.person = "row"\n[sweep.each]\n"data.name" = ["{name}"]\n"aggregation.aggregator" = ["mean"]\n'
     Path(file := "s\x9b.toml").write_text(f'federation.rounds = 1\ndata.label = "outcome"\n{sweep}', encoding="utf-8")
     reports = [("report", file, "--format", kind) for kind in ("md", "tex", "csv", "json", "html")]
     for arguments in (("sweep", file, "--on", "thread:", "--jobs", "1"), *reports):

@@ -18,7 +18,7 @@ SWEEP = """
 federation.rounds = 2
 nodes.count = 4
 aggregation.f = 0  # with the default f, adding the median would give the mean another exchange, and so a new run
-data = {name = "table.csv", label = "y"}
+data = {name = "table.csv", label = "y", person = "row"}
 model.name = "softmax"
 sweep.each."aggregation.aggregator" = ["mean"]
 """

@@ -151,7 +151,8 @@ def test_a_regression_on_a_table_reaches_pooled_scikit_learn_in_a_fleet_and_alon
     )
     (tmp_path / "prices.csv").write_text("\n".join(["a,b,c,rare,shop,price", *rows]))
     (tmp_path / "sweep.toml").write_text(
-        'data = {name = "prices.csv", label = "price", task = "regression", partition = "column:shop"}\n'
+        'data = {name = "prices.csv", label = "price", task = "regression", partition = "column:shop", '
+        'person = "row"}\n'
         'nodes.count = 2\nmodel.name = "softmax"\nfederation.rounds = 80\nmetrics.every = 80\n'
         '[sweep.mean]\n"federation.seed" = [0, 1]'
     )

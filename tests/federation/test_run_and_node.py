@@ -32,7 +32,7 @@ ATTACKED = {"nodes.byzantine": 1}
 GRADIENTS = {"federation.exchange": "gradients"}
 SCHEDULE = {"training.milestones": [1], "training.lr_decay": 0.1}
 NO_SYNTHETIC_KEYS = dict.fromkeys(("data.train", "data.test", "data.features", "data.classes"))
-TABLE = NO_SYNTHETIC_KEYS | {"data.name": "table.csv", "data.label": "y"}
+TABLE = NO_SYNTHETIC_KEYS | {"data.name": "table.csv", "data.label": "y", "data.person": "row"}
 IMAGES = NO_SYNTHETIC_KEYS | {"data.name": "tests.config.images:load"}
 SERVER_DATA = {"data.server_share": 0.2}
 SHARED_CASES: list[Keys] = [
@@ -54,7 +54,7 @@ SHARED_CASES: list[Keys] = [
     TABLE | {"data.task": "regression", "data.label": "c", "data.decimal": ".", "data.min_rows": 2},
     TABLE | {"data.inputs": ["a", "b"], "data.person": "c"},
     TABLE | {"data.inputs": ["a", "b"], "data.person": "c", "data.split": "person"},
-    TABLE | {"data.partition": "column:s", "data.screening": "sites", "data.name": "sites.csv"},
+    TABLE | {"data.partition": "column:s", "data.name": "sites.csv"},
     TABLE | {"data.name": "folder", "data.test_files": True, "data.encoding": "cp1252"},
     TABLE | {"data.description": "description.json"},
     {"model.name": "mlp", "training.lr": 0.03, "training.momentum": 0.2, "training.weight_decay": 0.1},

@@ -112,7 +112,9 @@ def test_a_linear_fit_that_fails_on_its_test_files_reports_that_score(tmp_path):
         columns = {"age": lambda row: row / 2, "outcome": lambda row, sign=sign: sign * (row - 199.5) > 0}
         write_site_csv(tmp_path / "data" / f"{name}.csv", 400, **columns)
     file = tmp_path / "run.toml"
-    file.write_text('nodes.count = 2\nmodel.name = "linear"\ndata = {label = "outcome", partition = "column:file"}')
+    file.write_text(
+        'nodes.count = 2\nmodel.name = "linear"\n[data]\nlabel = "outcome"\npartition = "column:file"\nperson = "row"'
+    )
     result = CliRunner().invoke(group, ["run", str(file), "--json", f"--set=data.name={tmp_path / 'data'}"])
     assert result.exit_code == 0, result.stderr
     assert json.loads(result.stdout)["metrics"]["accuracy"] < 0.2

@@ -149,6 +149,7 @@ def test_the_checkpoint_of_a_config_predicts(tmp_path, monkeypatch):
     rows = [f"{age},{'ill' if age > 50 else 'well'}" for age in range(20, 80)]
     Path("patients.csv").write_text("\n".join(["age,label", *rows, *rows]))
     keys = ['data.name = "patients.csv"', 'model.file = "model.safetensors"', 'federation.checkpoint = "run"']
+    keys.append('data.person = "row"')
     Path("run.toml").write_text("\n".join(keys))
     settings = config.load("run.toml")
     schemas.find_schema(settings)(settings).train(rounds=2)

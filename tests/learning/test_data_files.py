@@ -233,7 +233,9 @@ def test_other_data_in_the_same_file_are_another_run(tmp_path: Path) -> None:
 
     write_file(tmp_path, format_csv())
     sweep = write_file(
-        tmp_path, "[data]\nname = 'pets.csv'\nlabel = 'kind'\n[sweep.each]\n'training.lr' = [0.1]\n", "s.toml"
+        tmp_path,
+        "[data]\nname = 'pets.csv'\nlabel = 'kind'\nperson = 'row'\n[sweep.each]\n'training.lr' = [0.1]\n",
+        "s.toml",
     )
     first = read_plan(sweep).runs[0].id
     write_file(tmp_path, format_csv(rows=ROWS[1:]))
@@ -248,7 +250,7 @@ def test_an_own_model_learns_the_width_of_a_table(
     write_file(tmp_path, block.text + "def wrong():\n    return nn.Linear(9, 3)\n", "model_of_the_page.py")
     monkeypatch.syspath_prepend(tmp_path)
     write_file(tmp_path, format_csv(), "widths.csv")
-    file = write_file(tmp_path, "[data]\nname = 'widths.csv'\nlabel = 'kind'\n", "run.toml")
+    file = write_file(tmp_path, "[data]\nname = 'widths.csv'\nlabel = 'kind'\nperson = 'row'\n", "run.toml")
 
     def load_learners(name: str) -> Learners:
         return Learners.load(Resolved(config.load(file, [f"model.name=model_of_the_page:{name}"]), "star"))

@@ -161,7 +161,7 @@ def test_newer_models_and_their_descriptions_are_refused(tmp_path: Path, monkeyp
     monkeypatch.chdir(tmp_path)
     Path("run.toml").write_text(
         "federation = {rounds = 1, checkpoint = 'saved'}\nnodes.count = 2\nmodel.file = 'model.safetensors'\n"
-        "data = {name = 'rows.csv', label = 'outcome'}"
+        "data = {name = 'rows.csv', label = 'outcome', person = 'row'}"
     )
     assert invoke_cli("run", "run.toml").exit_code == 0
     file = Path("model.safetensors")

@@ -36,6 +36,7 @@ def draw_rows_per_site(kind, seed=0):
 def write_table_and_config(folder, kind, **sections):
     rows = [row | {"site": f"site {place}"} for place, site in enumerate(draw_rows_per_site(kind)) for row in site]
     data = {"name": site_tables.write_rows(folder / "all.csv", rows), "label": "y", "partition": "column:site"}
+    data["person"] = "row"
     data["task"] = "regression" if kind == "regression" else "classification"
     model = {"name": "linear", "file": str(folder / "model.safetensors")}
     settings = {"nodes": {"count": len(SITE_SIZES)}, "data": data, "model": model} | sections

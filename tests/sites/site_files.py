@@ -12,10 +12,11 @@ from click.testing import CliRunner
 
 from byzflow.cli import group
 from byzflow.config import config
-from tests.sites.site_runs import DEFAULT_KEYS
+from tests.sites.site_runs import SITES_FOLDER
 
 PRIVATE_MARKERS = re.compile(rb"zqzq|(?<![\w.])(7654|8642\d)(?!\w)")  # no chance part of weights or digests
-ROW_IS_PERSON = "data.person=row"
+PERSON = "data.person=patient_id"
+SITES_FILE = SITES_FOLDER / "sites.toml"
 
 
 def write_site_csv(path: Path, rows: int, **columns: Callable[[int], Any]) -> Path:
@@ -41,9 +42,9 @@ def read_files(folder: Path) -> list[bytes]:
 
 
 def load_site_config(file: Path, *overrides: str) -> config.Config:
-    return config.load(DEFAULT_KEYS, [f"data.name={file}", *overrides])
+    return config.load(SITES_FILE, [f"data.name={file}", *overrides])
 
 
 def invoke_with_site_config(command: str, *words: Any, settings: Sequence[str] = ()) -> Any:
     options = [word for setting in settings for word in ("--set", setting)]
-    return CliRunner().invoke(group, [command, str(DEFAULT_KEYS), *map(str, words), *options])
+    return CliRunner().invoke(group, [command, str(SITES_FILE), *map(str, words), *options])

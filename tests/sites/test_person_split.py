@@ -2,7 +2,6 @@
 
 import json
 import os
-import random
 import re
 import subprocess
 import sys
@@ -10,14 +9,15 @@ import sys
 import pytest
 import torch
 
+from byzflow.config import config
 from byzflow.config.build import resolve_config
 from byzflow.config.data import load_split, load_with_holdouts, make_claim
 from byzflow.config.learners import Learners
 from byzflow.errors import SpecError
 from byzflow.learning.description.claims import merge_claims
-from tests.sites.site_files import invoke_with_site_config, load_site_config, write_site_csv
+from tests.sites.site_files import PERSON, SITES_FILE, invoke_with_site_config, load_site_config, write_site_csv
+from tests.sites.site_runs import DEFAULT_KEYS
 
-PERSON = "data.person=patient_id"
 BY_FILE = "data.partition=column:file"
 OVERLAP_WARNING = "same people"
 
@@ -38,11 +38,11 @@ def collect_distinct_ages(x):
 
 @pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("partition", ["iid", "column:file"])
-@pytest.mark.parametrize(("seed", "key"), [(0, PERSON), (1, "data.min_rows=5"), (2, "data.min_rows=1")])
+@pytest.mark.parametrize(("seed", "key"), [(1, "data.min_rows=5"), (2, "data.min_rows=1")])
 def test_each_person_is_in_one_set(tmp_path, caplog, partition, seed, key):
     write_patient_tables(tmp_path, [range(40), range(30, 79), [79]])  # ten people visit two sites
     settings = f"data.partition={partition}", f"federation.seed={seed}", "data.validation=0.2"
-    split, held = load_with_holdouts(load_site_config(tmp_path, key, *settings))
+    split, held = load_with_holdouts(load_site_config(tmp_path, PERSON, key, *settings))
     train_to_metrics, validation, test = map(
         collect_distinct_ages, (split.train_x, held["validation"][0], split.test_x)
     )
@@ -58,21 +58,20 @@ def test_each_person_is_in_one_set(tmp_path, caplog, partition, seed, key):
 
 def test_no_node_trains_on_the_local_test_people_of_another(tmp_path):
     write_patient_tables(tmp_path, [range(60)])
-    config = load_site_config(tmp_path, PERSON, "data.partition=iid", "data.own_test=0.2")
-    nodes = [make.keywords for make in Learners.load(resolve_config(config, "star")).makers.values()]
+    settings = load_site_config(tmp_path, PERSON, "data.partition=iid", "data.own_test=0.2")
+    nodes = [make.keywords for make in Learners.load(resolve_config(settings, "star")).makers.values()]
     trained = collect_distinct_ages(torch.cat([node["data"][0] for node in nodes]))
     for node in nodes:
         assert len(node["test"][0])
         assert not trained & collect_distinct_ages(node["test"][0])
 
 
-@pytest.mark.parametrize("keys", [[PERSON], []], ids=["declared", "recognized"])
 @pytest.mark.parametrize("began_with", [[], ["data.split=rows"]], ids=["people", "rows"])
-def test_a_deployed_site_splits_as_its_run_began(tmp_path, keys, began_with):
+def test_a_deployed_site_splits_as_its_run_began(tmp_path, began_with):
     write_patient_tables(tmp_path, [range(20)])
     file = tmp_path / "0.csv"
-    agreed = merge_claims([make_claim(load_site_config(file, *keys, *began_with), str(file))], 0)
-    split = Learners.load(resolve_config(load_site_config(file, *keys), "star", agreed)).split
+    agreed = merge_claims([make_claim(load_site_config(file, PERSON, *began_with), str(file))], 0)
+    split = Learners.load(resolve_config(load_site_config(file, PERSON), "star", agreed)).split
     train, test = map(collect_distinct_ages, (split.train_x, split.test_x))
     assert train & test if began_with else (len(train), len(test)) == (15, 5)
 
@@ -82,9 +81,9 @@ def test_a_deployed_site_splits_as_its_run_began(tmp_path, keys, began_with):
 def test_the_stored_description_gives_the_same_split(tmp_path, spell, people):
     ids = ["NA" if person % 9 == 0 else spell(person * 7919 % 10007) for person in range(people)]
     file = write_site_csv(tmp_path / "a.csv", 2 * people, patient_id=lambda row: ids[row // 2])
-    config = load_site_config(file, "data.partition=iid")
-    first = load_split(config)
-    assert load_split(config, first.description).test_x.equal(first.test_x)
+    settings = load_site_config(file, PERSON, "data.partition=iid")
+    first = load_split(settings)
+    assert load_split(settings, first.description).test_x.equal(first.test_x)
 
 
 @pytest.mark.slow
@@ -100,24 +99,10 @@ print(load_file({str(file)!r}, label="outcome", options=ReadOptions(person="pati
     assert first == second
 
 
-@pytest.mark.parametrize(("share_of_ill", "changes"), [(0.5, 0.05), (0.5, 0.25), (0.1, 0.03)])
-def test_people_who_return_each_year_are_held_out_although_some_labels_change(tmp_path, share_of_ill, changes):
-    rng = random.Random(0)
-    is_ill = [rng.random() < share_of_ill for _ in range(120)]
-    columns = {"patient_id": lambda row: f"P{row:04}", "age": lambda row: 20 + row / 4}
-    for year in (2019, 2020, 2021):
-        write_site_csv(
-            tmp_path / f"{year}.csv", 120, **columns, outcome=lambda row: is_ill[row] ^ (rng.random() < changes)
-        )
-    split = load_split(load_site_config(tmp_path, "data.partition=column:file"))
-    assert not collect_distinct_ages(split.train_x) & collect_distinct_ages(split.test_x)
-
-
 @pytest.mark.parametrize(
     ("test_file", "first_id", "settings", "count"),
     [
         ("north_test", 10, [], 10),
-        ("north_test", 10, ["data.person=patient_id"], 10),
         ("north_test", 10, ["data.split=rows"], 0),
         ("north_test", 20, [], 0),  # these numbers are other people at another site
         ("test", 35, [], 5),
@@ -128,40 +113,22 @@ def test_people_in_training_and_test_files_are_reported(tmp_path, caplog, test_f
     write_site_csv(tmp_path / "north.csv", 40, patient_id=lambda row: f"P{row // 2}", **outcome)
     write_site_csv(tmp_path / "south.csv", 80, patient_id=lambda row: f"P{row // 2}", **outcome)
     write_site_csv(tmp_path / f"{test_file}.csv", 30, patient_id=lambda row: f"P{first_id + row // 2}", **outcome)
-    load_split(load_site_config(tmp_path, "data.partition=column:file", *settings))
+    load_split(load_site_config(tmp_path, BY_FILE, PERSON, *settings))
     assert re.findall(r"(\d+) people of the test files", caplog.text) == ([str(count)] if count else [])
 
 
 def test_people_with_one_row_keep_the_split_of_rows(tmp_path, caplog):
     write_patient_tables(tmp_path, [range(40), range(40, 80)], visits=1)
-    by_person, by_rows = (load_split(load_site_config(tmp_path, BY_FILE, *keys)) for keys in ([], ["data.split=rows"]))
+    by_person, by_rows = (
+        load_split(load_site_config(tmp_path, BY_FILE, PERSON, *keys)) for keys in ([], ["data.split=rows"])
+    )
     assert by_person.train_x.equal(by_rows.train_x)
     assert not caplog.text
 
 
 @pytest.mark.parametrize(
-    ("first_ids", "has_own_label", "is_one_person"),
-    [((0, 0, 0), False, False), ((0, 0, 0), True, True), ((0, 20, 40), False, True)],
-    ids=["each site counts from 0", "the label follows the id", "some people visit several sites"],
-)
-def test_equal_ids_at_several_sites(tmp_path, first_ids, has_own_label, is_one_person):
-    rng = random.Random(0)
-    for site, first in enumerate(first_ids):
-        ids = range(first, first + 60 + site)
-        labels = [person % 2 if has_own_label else rng.randrange(2) for person in ids]
-        columns = {"patient_id": [f"P{person}" for person in ids], "age": [20.5 + person for person in ids]}
-        columns["outcome"] = labels
-        write_site_csv(
-            tmp_path / f"{site}.csv", len(ids), **{name: cells.__getitem__ for name, cells in columns.items()}
-        )
-    split = load_split(load_site_config(tmp_path, BY_FILE))
-    assert collect_distinct_ages(split.train_x).isdisjoint(collect_distinct_ages(split.test_x)) == is_one_person
-
-
-@pytest.mark.parametrize(
     ("settings", "step"),
     [
-        ([BY_FILE, "data.person=row"], "set data.person"),
         ([BY_FILE, PERSON, "data.split=rows"], 'data.split = "person"'),
         (["data.partition=column:patient_id", PERSON], "needs two people"),
     ],
@@ -175,10 +142,9 @@ def test_a_split_of_rows_warns_of_people_in_both_sets(tmp_path, caplog, settings
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("split", "other"), [("person", "rows"), ("rows", "person")])
-@pytest.mark.parametrize("keys", [[PERSON], []], ids=["declared", "recognized"])
-def test_a_run_keeps_its_split_over_two_restarts(tmp_path, split, other, keys):
+def test_a_run_keeps_its_split_over_two_restarts(tmp_path, split, other):
     write_patient_tables(tmp_path / "data", [range(20), range(20, 40)])
-    common = [f"data.name={tmp_path / 'data'}", BY_FILE, *keys, "nodes.count=2", "model.name=softmax"]
+    common = [f"data.name={tmp_path / 'data'}", BY_FILE, PERSON, "nodes.count=2", "model.name=softmax"]
     common.append(f"model.file={tmp_path / 'model.safetensors'}")
     saved = f"federation.checkpoint={tmp_path / 'saved'}", "federation.resume=true"
 
@@ -193,7 +159,24 @@ def test_a_run_keeps_its_split_over_two_restarts(tmp_path, split, other, keys):
         resolve_config(load_site_config(tmp_path, *common, *saved, f"data.split={other}"), "star")
 
 
-@pytest.mark.parametrize("setting", ["data.split=person", "data.screening=sites"])
-def test_a_key_without_an_effect_is_refused(tmp_path, setting):
-    with pytest.raises(SpecError, match=setting.partition("=")[0]):
-        load_split(load_site_config(write_site_csv(tmp_path / "a.csv", 40), "data.partition=iid", setting))
+def test_equal_ids_at_several_sites_are_one_person(tmp_path):
+    write_patient_tables(tmp_path, [range(60)] * 3, visits=1)
+    split = load_split(load_site_config(tmp_path, BY_FILE, PERSON))
+    assert collect_distinct_ages(split.train_x).isdisjoint(collect_distinct_ages(split.test_x))
+
+
+@pytest.mark.medium
+def test_a_run_keeps_its_person(tmp_path):
+    write_patient_tables(tmp_path / "data", [range(20), range(20, 40)])
+    settings = [f"data.name={tmp_path / 'data'}", BY_FILE, "model.name=softmax", "federation.rounds=1"]
+    settings += [f"model.file={tmp_path / 'm.safetensors'}", f"federation.checkpoint={tmp_path / 'saved'}"]
+    assert invoke_with_site_config("run", settings=[*settings, PERSON]).exit_code == 0
+    settings.append("federation.resume=true")
+    assert resolve_config(config.load(DEFAULT_KEYS, settings), "star").config.data.person == "patient_id"
+    with pytest.raises(SpecError, match='the checkpoint has "patient_id", got "row"'):
+        resolve_config(config.load(SITES_FILE, settings), "star")
+
+
+def test_the_removed_key_is_refused():
+    with pytest.raises(SpecError, match=r"data\.screening: .*remove this key"):
+        config.parse_config({"data": {"screening": "sites"}}, "run.toml")

@@ -1,4 +1,4 @@
-"""With default keys and a recognized person column, a site trains, and sends no value of a single person."""
+"""With a person column, a site trains, and sends no value of a single person."""
 
 import csv
 import random
@@ -8,7 +8,7 @@ import pytest
 from byzflow.federation.processes import description_agreement
 from byzflow.transport.socket_link import SocketLink
 from tests.sites.site_files import find_private_markers
-from tests.sites.site_runs import DEFAULT_KEYS, SiteRun
+from tests.sites.site_runs import SiteRun
 
 FEATURES = {
     "ward": lambda rng: rng.choice(["north", "south"]),
@@ -54,14 +54,14 @@ def test_no_byte_that_a_site_sends_has_the_marker(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(SocketLink, "connection_made", record_writes)
     monkeypatch.setattr(description_agreement, "SEND_INTERVAL_S", 0.01)
     rng = random.Random(seed)
-    person = rng.choice(["patient_id", "PatientID", "MRN", "Subject No", "user_id"])
+    person = rng.choice(["patient_id", "Nom", "карта", "Subject No", "x"])
     spell = rng.choice([str, "P{:04}".format])
     column = [*FEATURES][seed % len(FEATURES)]
     files = {
         node: write_site(tmp_path / f"{node}.csv", rng, person, spell, people, column)
         for node, people in enumerate([rng.choice([2, 3, 4, 5, 6, 12, 70]), 40])
     }
-    sites = SiteRun(tmp_path, "federation.rounds=2", "model.name=softmax", "aggregation.f=0", file=DEFAULT_KEYS)
+    sites = SiteRun(tmp_path, "federation.rounds=2", "model.name=softmax", "aggregation.f=0", f"data.person={person}")
     outcomes = sites.run(files | {"server": "nowhere.csv"})
     assert [outcomes[node].rounds for node in files] == [2, 2]
     assert b'"age"' in sent

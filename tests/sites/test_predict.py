@@ -30,7 +30,9 @@ from tests.sites.site_runs import SITES_FOLDER, SiteRun
 
 pytestmark = pytest.mark.medium
 
-RUN_TOML = "[federation]\nrounds = 20\n[nodes]\ncount = 2\n[data]\nname = 'right.csv'\nlabel = 'outcome'\n"
+RUN_TOML = (
+    "[federation]\nrounds = 20\n[nodes]\ncount = 2\n[data]\nname = 'right.csv'\nlabel = 'outcome'\nperson = 'row'\n"
+)
 RUN_TOML += "[model]\nfile = 'model.safetensors'\n"
 ROW = {"age": 70, "pulse": 80, "smoker": "no"}
 

@@ -82,7 +82,8 @@ def test_a_row_alone_has_the_inputs_that_it_has_among_others(
 def test_a_run_stores_the_form_of_its_numbers() -> None:
     rows = [f"{20 + k % 7}.{k * 37 % 1000:03};0,{k % 9 + 1};{'yes' if k % 7 > 3 else 'no'}\n" for k in range(40)]
     Path("loans.csv").write_text("pay;rate;label\n" + "".join(rows))
-    Path("run.toml").write_text("data.name = 'loans.csv'\nmodel.file = 'model.safetensors'\nfederation.rounds = 1")
+    data = "data = {name = 'loans.csv', person = 'row'}"
+    Path("run.toml").write_text(f"{data}\nmodel.file = 'model.safetensors'\nfederation.rounds = 1")
     assert CliRunner().invoke(group, ["run", "run.toml"]).exit_code == 0
     assert read_model_file(Path("model.safetensors"))[1]["decimal"] == COMMA
     model = load_model("model.safetensors")
@@ -230,6 +231,6 @@ def test_a_missing_column_suggests_an_unused_one_that_is_close(name: str, caplog
     with pytest.raises(DataError, match=f"even if they are empty{ending}$"):
         model.encode(write_csv(f"{name},mean radius 2,ill\n{rows}"))
     Path("data.json").write_bytes(model.description.to_json())
-    Path("run.toml").write_text("data.name = 'new.csv'\ndata.description = 'data.json'")
+    Path("run.toml").write_text("data.name = 'new.csv'\ndata.person = 'row'\ndata.description = 'data.json'")
     output = CliRunner().invoke(group, ["run", "run.toml", "--check"]).output + caplog.text
     assert f"their values count as missing{ending}\n" in output

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 
@@ -20,18 +18,16 @@ from byzflow.federation.processes import description_agreement
 from byzflow.learning import load_model
 from byzflow.learning.description.claims import merge_claims
 from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units
-from byzflow.learning.readers.personal_columns import explain_if_personal
-from byzflow.learning.samples import Numbers, Words
 from byzflow.transport.socket_link import SocketLink
 from tests.sites.site_files import (
-    ROW_IS_PERSON,
+    PERSON,
     find_private_markers,
     invoke_with_site_config,
     load_site_config,
     read_files,
     write_site_csv,
 )
-from tests.sites.site_runs import DEFAULT_KEYS, SITES_FOLDER, SiteRun
+from tests.sites.site_runs import SITES_FOLDER, SiteRun
 
 SETTINGS = ("federation.rounds=2", "model.name=softmax", "nodes.count=3")
 
@@ -43,7 +39,6 @@ def write_sites_with_private_cells(folder: Path) -> list[Path]:
             folder / f"{site}.csv",
             rows,
             patient_id=lambda row: f"zqzq{'abcdefghijklmno'[row // 4]}",
-            case_no=lambda row: 86420 + row // 30,
             ref=lambda row, site=site: f"ZQZQ{site}-{row // 6:03}",
             contact=lambda row: f"zqzq{row // 16}@example.org",
             extra=lambda row: "zqzq wants to go home" if row < 16 else "",
@@ -73,7 +68,7 @@ def test_no_marker_leaves_a_node(
     files: dict[Any, Any] = dict(enumerate(write_sites_with_private_cells(tmp_path / "data")))
     (out := tmp_path / "out").mkdir()
     more = ["federation.topology=full"] if peers else [f"federation.checkpoint={out}", "aggregation.aggregator=median"]
-    sites = SiteRun(out, *SETTINGS, f"aggregation.f={f}", *more, peers=peers, file=DEFAULT_KEYS)
+    sites = SiteRun(out, *SETTINGS, f"aggregation.f={f}", *more, PERSON, peers=peers)
     outcomes = sites.run(files if peers else files | {"server": "nowhere.csv"})
     log_lines = [line for lines in sites.lines.values() for line in lines]
     assert outcomes[2].rounds == 2
@@ -88,15 +83,15 @@ def test_no_marker_enters_the_output_of_run_or_describe(tmp_path: Path, caplog: 
     caplog.set_level(logging.INFO, "byzflow")
     files, out = write_sites_with_private_cells(tmp_path / "data"), tmp_path / "out"
     out.mkdir()
-    settings = [*SETTINGS, f"data.name={files[0].parent}", f"model.file={out / 'm.safetensors'}"]
+    settings = [*SETTINGS, PERSON, f"data.name={files[0].parent}", f"model.file={out / 'm.safetensors'}"]
     settings += [f"metrics.file={out / 'rounds.jsonl'}"]
     results = [
         invoke_with_site_config("run", settings=[*settings, "data.partition=column:patient_id"]),
         invoke_with_site_config(
             "run", settings=[*settings, "data.partition=column:file", f"federation.checkpoint={out / 'saved'}"]
         ),
-        invoke_with_site_config("describe", *files),
-        invoke_with_site_config("describe", files[0], "--claim"),
+        invoke_with_site_config("describe", *files, settings=[PERSON]),
+        invoke_with_site_config("describe", files[0], "--claim", settings=[PERSON]),
     ]
     assert [result.exit_code for result in results] == [0] * 4, [result.output for result in results]
     assert load_model(out / "m.safetensors").description.label.classes == ("no", "yes", "(rare)")
@@ -105,11 +100,10 @@ def test_no_marker_enters_the_output_of_run_or_describe(tmp_path: Path, caplog: 
 
 def test_describe_prints_the_bytes_of_the_claim_and_the_key_sets_the_rows(tmp_path: Path) -> None:
     file = write_sites_with_private_cells(tmp_path)[0]
-    process = SiteRun(tmp_path, file=DEFAULT_KEYS).process(0, file)
-    assert (
-        invoke_with_site_config("describe", file, "--claim", "--json").stdout.strip().encode() == process._own.to_json()
-    )
-    claim = invoke_with_site_config("describe", file, "--claim", "--json", settings=["data.min_rows=1"]).stdout
+    process = SiteRun(tmp_path, PERSON).process(0, file)
+    sent = invoke_with_site_config("describe", file, "--claim", "--json", settings=[PERSON]).stdout
+    assert sent.strip().encode() == process._own.to_json()
+    claim = invoke_with_site_config("describe", file, "--claim", "--json", settings=[PERSON, "data.min_rows=1"]).stdout
     assert find_private_markers(claim) == [b"7654", b"zqzq"]
     assert "zqzqclass" in json.loads(claim)["label"]["classes"]
 
@@ -119,7 +113,7 @@ def test_describe_prints_the_bytes_of_the_claim_and_the_key_sets_the_rows(tmp_pa
 def test_tiny_sites_take_the_description_of_one_large_site(tmp_path: Path, f: int, task: str) -> None:
     label = {"outcome": lambda row: 1.5 * row} if task == "regression" else {}
     files = [write_site_csv(tmp_path / f"{site}.csv", rows, **label) for site, rows in enumerate((40, 3, 3))]
-    claims = [make_claim(load_site_config(file, f"data.task={task}", ROW_IS_PERSON), str(file)) for file in files]
+    claims = [make_claim(load_site_config(file, f"data.task={task}"), str(file)) for file in files]
     assert not any(part.centre or getattr(part, "words", ()) for part in (claims[1].label, *claims[1].columns))
     description = merge_claims(claims, f)
     assert description == merge_claims(claims[:1], 0)
@@ -140,78 +134,22 @@ def test_tiny_sites_take_the_description_of_one_large_site(tmp_path: Path, f: in
 )
 def test_a_common_class_tells_the_name_of_its_opposite(tmp_path: Path, rows, common, rare, claimed) -> None:
     file = write_site_csv(tmp_path / "a.csv", rows, outcome=lambda row: rare if row < 2 else common)
-    assert make_claim(load_site_config(file, ROW_IS_PERSON), str(file)).label.classes == claimed
+    assert make_claim(load_site_config(file), str(file)).label.classes == claimed
 
 
 def test_a_site_of_two_rows_trains_on_both(tmp_path: Path) -> None:
     large, tiny = write_site_csv(tmp_path / "a.csv", 40), write_site_csv(tmp_path / "b.csv", 2)
-    description = merge_claims([make_claim(load_site_config(large, ROW_IS_PERSON), str(large))], 0)
+    description = merge_claims([make_claim(load_site_config(large), str(large))], 0)
     split = load_split(load_site_config(tiny), description)
     assert (len(split.train_y), len(split.test_y)) == (2, 0)
 
 
 def test_a_class_that_is_rare_at_all_sites_keeps_its_rows(tmp_path: Path) -> None:
     file = write_site_csv(tmp_path / "a.csv", 40, outcome=lambda row: "ill" if row < 3 else "well")
-    settings = load_site_config(file, "data.test_share=0", ROW_IS_PERSON)
+    settings = load_site_config(file, "data.test_share=0")
     description = merge_claims([make_claim(settings, str(file))] * 3, 1)
     assert description.label.classes == ("well", "(rare)")
     assert load_split(settings, description).train_y.bincount().tolist() == [37, 3]
-
-
-def make_repeated_column(cells: Sequence[Any], times: int = 20) -> Words | Numbers:
-    if not isinstance(cells[0], str):
-        return Numbers(np.repeat(cells, times).astype(float))
-    words = tuple(cell for cell in cells if cell)
-    return Words(np.repeat([words.index(cell) if cell else -1 for cell in cells], times), words)
-
-
-@pytest.mark.sweep(quick=11)
-@pytest.mark.parametrize(
-    ("name", "cells"),
-    [
-        ("PatientID", ["aa", "bb"]),
-        ("visit_id", [3, 9, 17]),
-        ("patient", [1, 2, 3, 4, 5, 6]),
-        ("x", [100231, 100232, 100233, 100234, 100236]),
-        ("x", [7310231, 4100932, 1002633, 9100234, 5100236]),
-        ("x", ["P001", "P002"]),
-        ("x", ["K-48213", "K-99120"]),
-        ("x", ["9f86d081", "2c26b46b"]),
-        ("x", ["Anna Miller", "Okon Udo"]),
-        ("x", ["Miller, John", "Udo, Okon"]),
-        ("surname", ["Udo", "Miller"]),
-        ("x", ["none given", "a@example.org"]),
-        ("x", ["+49 30 123456", "030/7654321"]),
-        ("x", ["555-201-7788"]),
-        ("notes", ["urgent", "stable"]),
-        ("x", ["seen again after the fall", "", ""]),
-        ("x", ["daughter phoned today", "he wants water"]),
-    ],
-)
-def test_ids_names_and_text_are_found(name: str, cells: list[Any]) -> None:
-    assert explain_if_personal(name, make_repeated_column(cells))
-
-
-@pytest.mark.sweep(quick=11)
-@pytest.mark.parametrize(
-    ("name", "cells"),
-    [
-        *((name, cells) for name in ("acid", "valid", "thyroid", "PAID") for cells in (["low", "high"], [1, 2, 3])),
-        ("ward", ["Ward 1", "Ward 2", "ICU"]),
-        ("admission_type_id", [1, 2, 3, 4, 5]),
-        ("x", ["acute heart failure", "chronic kidney disease", "", "", ""]),
-        ("x", ["Heart Failure", "Internal Medicine", "New York"]),
-        ("x", ["E11.9", "I10", "C509", "A121"]),
-        ("income", ["0-9999", "10000-19999", "100000-150000"]),
-        ("salary", [30000, 45000, 52000, 61000, 80000]),
-        ("year", [2001, 2002, 2003, 2004, 2005]),
-        ("phone", ["yes", "no"]),
-        ("address", ["U", "R"]),
-        ("subject", ["maths", "physics"]),
-    ],
-)
-def test_ordinary_columns_are_used(name: str, cells: list[Any]) -> None:
-    assert not explain_if_personal(name, make_repeated_column(cells))
 
 
 def test_a_site_has_no_metrics_of_very_few_test_rows(tmp_path: Path) -> None:
@@ -227,7 +165,7 @@ def test_whole_prices_need_the_task_and_numbered_classes_do_not(tmp_path: Path) 
     with pytest.raises(SpecError, match=r"40 different whole numbers.*data\.task"):
         load_split(load_site_config(prices))
     with pytest.raises(SpecError, match=r"40 different whole numbers.*data\.task"):
-        make_claim(load_site_config(prices, ROW_IS_PERSON), str(prices))
+        make_claim(load_site_config(prices), str(prices))
     assert load_split(load_site_config(prices, "data.task=classification")).classes == 40
     assert load_split(load_site_config(prices, "data.task=regression")).target_scale
     for first in (0, 1):

@@ -192,6 +192,7 @@ def write_trial_table_and_config(folder, flipped="", **sections):
         is_ill = random.logistic() < -1 + 1.5 * (row["tick"] == "x") + (row["arm"] == "placebo")
         rows.append(row | {"y": "yes" if is_ill != (site == flipped) else "no"})
     data = {"name": site_tables.write_rows(folder / "all.csv", rows), "label": "y", "partition": "column:site"}
+    data["person"] = "row"
     model = {"name": "linear", "file": str(folder / "model.safetensors")}
     settings = {"nodes": {"count": 4}, "data": data, "model": model, "aggregation": {"f": 1}} | sections
     (folder / "run.json").write_text(json.dumps(settings))

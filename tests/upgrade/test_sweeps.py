@@ -93,6 +93,7 @@ def test_runs_of_the_legacy_reader_are_reported_once_its_key_is_removed() -> Non
     stored = list_scores(json.loads(Path("legacy.json").read_text()))
     assert list_scores(read_report("legacy.toml")) == stored
     assert "data.reader" in invoke_cli("report", "legacy.toml").stderr
+    file.write_text(file.read_text().replace("[data]", '[data]\nperson = "row"'))
     assert "2 runs, 0 done" in invoke_cli("sweep", "legacy.toml", "--on", "thread:").stderr
     assert list_scores(read_report("legacy.toml")) != stored
 

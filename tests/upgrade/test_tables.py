@@ -54,7 +54,7 @@ def test_a_checkpoint_of_0_1_resumes_with_its_reading(name: str) -> None:
     data, resume = f"data.name={name}", (f"federation.checkpoint={Path(name).stem}", "federation.resume=true")
     train_and_read_loss("run.toml", data, *resume, "federation.rounds=4")  # the next run reads today's checkpoint
     assert train_and_read_loss("run.toml", data, *resume, "federation.rounds=6") == expected
-    assert train_and_read_loss("run.toml", data, "federation.rounds=6") != expected
+    assert train_and_read_loss("run.toml", data, "data.person=row", "federation.rounds=6") != expected
 
 
 @pytest.mark.medium

@@ -23,7 +23,7 @@ from byzflow.federation.processes.node_process import NodeProcess, Outcome, form
 from byzflow.learning.description.claims import format_claim, list_disputes, merge_claims
 from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units
 from byzflow.learning.description.schema import RARE, Description, Input, Label, fold_name, fold_word, join_words
-from byzflow.learning.description.screening import DOUBT_REASON, FEW_PEOPLE_REASON
+from byzflow.learning.description.screening import FEW_PEOPLE_REASON
 from byzflow.peers.network.description_frames import MAX_BYTES, check_bytes, pack_bytes, unpack_bytes
 from byzflow.peers.network.messages import SERVER, NodeId
 from byzflow.peers.network.protocol import Check
@@ -134,7 +134,7 @@ class Agreement(NodeProcess):
         description = self._decide_description([*claims.values()], [*trusted_classes])
         if missing:
             self.warn(f"the description is made without the data of {missing}")
-        withheld = [c.name for c in description.columns if c.reason in (DOUBT_REASON, FEW_PEOPLE_REASON)]
+        withheld = [c.name for c in description.columns if c.reason == FEW_PEOPLE_REASON]
         if withheld:
             self.warn(f"the sites withhold the columns {join_words(withheld, 20)}: their logs name the key to set")
         for node in (node for node in nodes if node in claims):

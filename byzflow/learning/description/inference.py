@@ -26,7 +26,6 @@ from byzflow.learning.description.schema import (
 )
 from byzflow.learning.description.screening import FEW_ROWS_REASON, Screen
 from byzflow.learning.readers.columns import EXCLUDED_REASON, PERSON_REASON
-from byzflow.learning.readers.personal_columns import MIN_LONG_ID
 from byzflow.learning.samples import MAX_CLASSES, MAX_WORDS, Column, Numbers, ReadOptions, Samples, Words
 
 Task = Literal["classification", "regression"]
@@ -51,17 +50,14 @@ def describe_file(
     `missing` are further cells without a value. Columns and words keep the order of the file, and the inputs of words
     are scaled like numbers. Stored figures of sweeps, and checkpoints without a description, rely on this.
     """
-    screen = screen or Screen(samples, ReadOptions(min_rows=min_rows), is_site=False)
+    screen = screen or Screen(samples, ReadOptions(min_rows=min_rows))
     label = _describe_label(samples, test, rows, task, 0, min_rows, screen)
     label = replace(label, classes=tuple(dict.fromkeys(label.classes)))
     if samples.array is not None:
         return Description(label=label, array=_describe_array(samples))
     columns = []
-    unused = _describe_unused(samples)
     for name, column in samples.columns.items():
-        if reason := screen.explain_if_unused(name):
-            unused.append(Input(name=name, kind="unused", reason=reason))
-        elif isinstance(column, Words):
+        if isinstance(column, Words):
             column = as_words(column, missing)
             words = screen.list_words(name, column)
             reason = screen.reasons.get(name, NO_VALUES_REASON)
@@ -70,7 +66,7 @@ def describe_file(
             columns.append(describe_numbers(name, values[rows], missing, min_rows))
         else:
             columns.append(Input(name=name, kind="unused", reason=screen.reasons[name]))
-    return Description(label=label, columns=(*columns, *unused))
+    return Description(label=label, columns=(*columns, *_describe_unused(samples)))
 
 
 def describe_numbers(name: str, values: NDArray[Any], missing: tuple[str, ...], min_rows: int) -> Input:
@@ -110,21 +106,18 @@ def describe_site(
     """
     edited_specs = {fold_name(spec.name): spec for spec in (() if edited is None else edited.columns)}
     missing_labels = () if edited is None else edited.label.missing
-    screen = screen or Screen(samples, ReadOptions(min_rows=min_rows), is_site=True)
+    screen = screen or Screen(samples, ReadOptions(min_rows=min_rows))
     label = _describe_label(samples, test, slice(None), task, min_class_limit, min_rows, screen, missing_labels)
     if label.centre is not None and label.scale is not None:
         centre, scale = round_moments(label.centre, label.scale)
         label = replace(label, centre=centre, scale=scale)
     if samples.array is not None:
         return Description(label=label, array=_describe_array(samples))
-    reasons = {name: reason for name in samples.columns if (reason := screen.explain_if_unused(name))}
-    columns = _describe_unused(samples) + [Input(name=name, kind="unused", reason=reasons[name]) for name in reasons]
+    columns = _describe_unused(samples)
     if len(samples) < min_rows:  # so few rows cannot tell whether a column is of use, so the site gives no vote
         chosen = (EXCLUDED_REASON, PERSON_REASON)
         columns = [spec if spec.reason in chosen else replace(spec, kind="word") for spec in columns]
     for name, column in samples.columns.items():
-        if name in reasons:
-            continue
         default = Input(name=name, kind="number" if isinstance(column, Numbers) else "word")
         spec = edited_specs.get(fold_name(name), default)
         skipped = (*spec.missing, *missing)
@@ -149,7 +142,7 @@ def list_common_words(column: Words, min_rows: int) -> tuple[str, ...]:
 
 def add_code_values(claim: Description, samples: Samples, min_rows: int, screen: Screen | None = None) -> Description:
     """Return the claim with the values of each column of a few whole numbers, which the user may declare codes."""
-    screen = screen or Screen(samples, ReadOptions(min_rows=min_rows), is_site=True)
+    screen = screen or Screen(samples, ReadOptions(min_rows=min_rows))
     columns = []
     for spec in claim.columns:
         column = samples.columns.get(spec.name)
@@ -157,7 +150,7 @@ def add_code_values(claim: Description, samples: Samples, min_rows: int, screen:
             values = as_numbers(spec.name, column, spec.missing)
             distinct = np.unique(values[~np.isnan(values)])
             if len(distinct) <= MAX_CODES and not np.mod(distinct, 1).any():
-                codes = as_words(Numbers(np.where(values < MIN_LONG_ID, values, np.nan)))
+                codes = as_words(Numbers(values))
                 rare = screen.list_rare_classes(codes)
                 spec = replace(
                     spec, words=tuple(word for word in list_common_words(codes, min_rows) if word not in rare)

@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 
 from byzflow.errors import DataError, suggest_names
 from byzflow.learning.readers.cells import is_date, normalize_cell
-from byzflow.learning.readers.personal_columns import is_person_name
 from byzflow.learning.samples import EACH_ROW, MAX_WORDS, Column, Kind, Numbers, ReadOptions, Samples, Words
 
 LABEL_NAMES = ("label", "labels", "target", "class", "y")
@@ -31,14 +30,12 @@ SPLIT_PERSON_REASON = "it identifies the person for the train/test split"
 """Replaces PERSON_REASON in the claim of a site that holds out whole people. So a run's description shows its split."""
 FEW_REPEATS_REASON = "nearly each row has another word"
 MIXED_REASON = "some sites have numbers in it, and as many have words"
-DOUBT_REASON = "its words may belong to single people"
 _SHOWN_REASONS = {
     EXCLUDED_REASON: "the settings exclude it",
     MANY_WORDS_REASON: f"it has more than {MAX_WORDS} categories",
     PERSON_REASON: "it identifies the person",
     FEW_REPEATS_REASON: "nearly each row has another value",
     MIXED_REASON: "some sites have numbers in it, and as many have categories",
-    DOUBT_REASON: "its categories may belong to single people",
 }
 """Schemas store the reasons, and nodes compare their digests. So a reason keeps its text, and only messages change."""
 # pandas saves its index under these names.
@@ -82,8 +79,7 @@ class Layout:
             if column in self._inputs:
                 raise DataError(f"{path}: {key} names {column}, so it is no input: remove it from data.inputs")
         self.used = [name for name in names if self.get_kind(name) != "unused" or name in (self.label, self.group)]
-        may_have_person = self.person is not None or any(map(is_person_name, names))
-        self.counts_people = options.labelled and (options.min_rows > 1 or may_have_person)
+        self.counts_people = options.labelled
         """Whether the reader also returns the columns that are no inputs, in `Table.hidden`."""
         self.kept = [*dict.fromkeys(map(self._require_kept_column, options.keep))]
 

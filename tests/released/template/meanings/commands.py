@@ -135,7 +135,7 @@ def describe_a_table():
     rows = [[f"p{k}", "" if k == 3 else 20 + k * 7 % 31, "no" if k % 3 else "yes", "ab"[k % 2]] for k in range(60)]
     with open("table.csv", "w", newline="") as file:
         csv.writer(file).writerows([["id", "age", "smoker", "outcome"], *rows])
-    Path("table.toml").write_text('data = {name = "table.csv", label = "outcome"}')
+    Path("table.toml").write_text('data = {name = "table.csv", label = "outcome", person = "row"}')
     description = read_json("describe", "table.toml")
     columns = [{key: value for key, value in each.items() if key != "reason"} for each in description["columns"]]
     return {"label": description["label"], "columns": columns}

@@ -22,7 +22,7 @@ from .tools import program, read_json, read_output
 
 FILE = """
 nodes.count = 4
-data = {name = "table.csv", partition = "column:site", label = "stage"}
+data = {name = "table.csv", partition = "column:site", label = "stage", person = "row"}
 model = {name = "linear", keep = "last", file = "rare.safetensors"}
 aggregation.f = 1
 federation = {rounds = 3, checkpoint = "solver"}

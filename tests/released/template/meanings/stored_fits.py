@@ -9,7 +9,7 @@ from .tools import program, read_json
 
 FILE = """
 nodes.count = 4
-data = {name = "visits", partition = "column:file", label = "ill"}
+data = {name = "visits", partition = "column:file", label = "ill", person = "patient"}
 model.name = "softmax"
 """
 MATERIALS = ("steel", "brass", "copper", "nylon", "oak", "glass", "rubber", "zinc", "cork")
@@ -17,7 +17,7 @@ RUNS = {
     "fit": ("model.name=linear", "aggregation.aggregator=auto", "aggregation.f=1", "model.keep=last"),
     "probed": ("model.name=linear",),
     "people": ("data.person=patient", "data.validation=0.2", "data.standardize=[0.5, 2.0]"),
-    "columns": ("data.name=batches",),
+    "columns": ("data.name=batches", "data.person=row"),
 }
 
 

@@ -14,7 +14,7 @@ from .tools import program, read_json, read_output
 REGRESSION = """
 federation = {rounds = 5, checkpoint = "regression_checkpoint"}
 nodes.count = 2
-data = {name = "houses.csv", label = "price", task = "regression"}
+data = {name = "houses.csv", label = "price", task = "regression", person = "row"}
 model = {name = "softmax", file = "regression.safetensors"}
 """
 IMAGES = """

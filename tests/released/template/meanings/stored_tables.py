@@ -12,7 +12,7 @@ from .tools import program, read_json, read_output, run_command
 
 FILE = """
 nodes.count = 4
-data = {name = "sites", partition = "column:file", label = "ill"}
+data = {name = "sites", partition = "column:file", label = "ill", person = "row"}
 model.name = "linear"
 """
 SIZES = {"east": 24, "north": 32, "south": 40, "west": 80}
@@ -26,7 +26,8 @@ def make_row(k):
     return f"P-{7919 * (k + 1):07};{dose:.3f};{diet};{'yes' if is_ill else 'no'}\n".replace(".", ",")
 
 
-def run(*settings, flags=()):
+def run(*settings, flags=("--set=data.person=row",)):
+    """The files of earlier releases lack the person, which only a new run needs."""
     return read_json("run", "linear.toml", *flags, *(word for setting in settings for word in ("--set", setting)))
 
 
@@ -84,7 +85,8 @@ def model_keeps_the_decimal_mark():
 @program
 def ids_and_rare_words_stay_at_their_site():
     def claim(*words):
-        columns = read_json("describe", "linear.toml", "sites/north.csv", "--claim", *words)["columns"]
+        words = ("--claim", "--set=data.person=row", *words)
+        columns = read_json("describe", "linear.toml", "sites/north.csv", *words)["columns"]
         return [{key: value for key, value in each.items() if key != "reason"} for each in columns]
 
     return {"default": claim(), "min_rows": claim("--set", "data.min_rows=1")}
@@ -96,8 +98,9 @@ def words_need_several_people():
     rows = [f"P-{k // 6:07};{2 + math.sin(k):.3f};{diet};{('no', 'yes')[k % 2]}" for k, diet in enumerate(diets)]
     Path("visits.csv").write_text("\n".join(["patient;dose;diet;ill", *rows]))
 
-    def claim(setting):
-        columns = read_json("describe", "linear.toml", "visits.csv", "--claim", "--set", setting)["columns"]
+    def claim(*words):
+        words = ("--claim", "--set=data.person=patient", *words)
+        columns = read_json("describe", "linear.toml", "visits.csv", *words)["columns"]
         return [{key: value for key, value in each.items() if key != "reason"} for each in columns]
 
-    return {"person": claim("data.person=patient"), "inputs": claim('data.inputs=["dose"]')}
+    return {"person": claim(), "inputs": claim('--set=data.inputs=["dose"]')}
