@@ -20,9 +20,8 @@ from byzflow.federation.nodes import LearnerNode
 from byzflow.learning.learner import Learner
 from byzflow.learning.model_vector import check_finite
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.hooks import wrap_method
+from byzflow_lightning.ddp.monitors import add_robust_copies
 from byzflow_lightning.flower.silent_trainers import TrainerFactory, discard_output, silence
-from byzflow_lightning.gossip.robust_names import list_name_wrappers
 from byzflow_lightning.gossip.simulation.paused_fit import PausedFit, find_loader_generators, is_datamodule
 from byzflow_lightning.virtual_workers.worker_step import preserve_training_modes
 
@@ -69,8 +68,7 @@ class TrainerPeer(LearnerNode):
             raise SpecError(f"a peer trains on one device, got {type(trainer.strategy).__name__}: {hint}")
         if self._seed:  # the seed is the peer's number, and only the first one writes, as rank 0 does in DDP
             discard_output(trainer, module)
-        for owner, name, wrapper in list_name_wrappers(trainer):
-            wrap_method(owner, name, wrapper)
+        add_robust_copies(trainer)
         planned_steps = plan.rounds and plan.rounds * plan.steps
         fit = PausedFit(trainer, module, self._data, self._seed, planned_steps, state)
         try:
