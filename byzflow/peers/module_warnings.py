@@ -1,18 +1,21 @@
-"""Warnings of arrays that gossip does not make common, or whose training it discards."""
+"""Warnings and a refusal for arrays that gossip does not make common, or whose training it discards."""
 
 from __future__ import annotations
 
 import glob
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from itertools import accumulate, compress
 from logging import getLogger
+from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from byzflow.common.module_arrays import locate_array, strip_wrappers
+from byzflow.errors import ModelError
 from byzflow.peers.mixer import Received
 from byzflow.peers.module_state import ModuleState
 
@@ -21,6 +24,7 @@ SAMPLED_NUMBERS = 4096  # of each array, so that a large frozen model costs litt
 ROUNDING_ERROR = 1e-6  # relative to an array's largest value; merging and unmerging an adapter leaves less
 MAX_DECAY_RATIO = 0.01  # of the largest change of an array; weight decay alone changes it less
 NAMED_ARRAYS = 3
+HEAD_ROUNDS = 3
 
 
 class ModuleWarnings:
@@ -31,6 +35,8 @@ class ModuleWarnings:
         self._frozen = sample_arrays(module.find_frozen())
         self._unsaved = sample_arrays(module.find_unsaved())
         self._named: set[str] = set()
+        self._own_heads: list[set[str]] = []  # of the first rounds
+        self._first_start: Tensor | None = None
         wrappers = [part for part in model.modules() if isinstance(part, nn.parallel.DistributedDataParallel)]
         if any(wrapper.process_group.size() > 1 for wrapper in wrappers):
             log.warning(
@@ -57,7 +63,7 @@ class ModuleWarnings:
             changed = list_changed(self._unsaved, self._module.find_unsaved())
             self._warn(changed, problem, [*self._module.layers, *self._module.buffer_shapes, *self._unsaved])
 
-    def check_round(self, received: Received, index: int, f: int) -> None:
+    def check_buffers(self, received: Received, index: int) -> None:
         module = self._module
         tables = [name for name, shape in module.buffer_shapes.items() if len(shape) - shape.count(1) > 1]
         if tables:
@@ -66,33 +72,34 @@ class ModuleWarnings:
             tables = [name for name in tables if _has_changed(own[name], start[name])]
         problem = "training changes buffers that become medians ({}), which ruins a queue or a memory bank"
         self._warn(tables, problem, [*module.layers, *module.buffer_shapes])
-        problem = f"at most f={f} peers train some parameters ({{}}), so a robust mix discards that training"
-        self._warn(self._list_rarely_trained(received, index, f), problem, module.layers)
 
-    def _list_rarely_trained(self, received: Received, index: int, f: int) -> list[str]:
-        """Return the parameters that at most f peers have trained, if this peer has trained one of them."""
+    def check_heads(self, received: Received, index: int, f: int, may_refuse: bool) -> None:
+        """Name the parameters that at most f peers train. Raise ModelError if this peer's stay the same at first."""
         module = self._module
-        start = received.start.parameters
+        is_early = len(self._own_heads) < HEAD_ROUNDS
+        # A mix leaves the peers with slightly different models, which would hide weight decay.
+        start = received.start.parameters if self._first_start is None else self._first_start
         models = [state.parameters for state in received.trained.values()]
-        names = list(module.layers)
-        is_trained = module.mark_changed_layers(start, models)
-        if received.round == 0:  # later, the peers start from slightly different models
-            for name, is_trainer in zip(names, is_trained.T, strict=True):
-                loaded = module.round_layer(start, name)
-                arrays = [module.view_layer(model, name) for model in compress(models, is_trainer)]
-                changes = np.array([float(array.dist(loaded).nan_to_num(0, 0)) for array in arrays])
-                is_trainer[is_trainer.copy()] = changes > MAX_DECAY_RATIO * changes.max(initial=0)
-        counts = is_trained.sum(0)
-        own_row = list(received.trained).index(index)
-        rare = {}
-        for layer in np.flatnonzero((counts > 0) & (counts <= f)):  # rounding errors alone move a bias before BatchNorm
-            name = names[layer]
-            loaded = module.round_layer(start, name)
-            arrays = [module.view_layer(model, name) for model in compress(models, is_trained[:, layer])]
-            tolerances = 8 * torch.finfo(module.dtypes[name]).eps, ROUNDING_ERROR
-            if not all(array.allclose(loaded, *tolerances) for array in arrays):
-                rare[name] = is_trained[own_row, layer]
-        return list(rare) if is_trained.any(1).sum() > f and any(rare.values()) else []
+        changes = _measure_changes(module, start, models) if is_early else module.mark_changed_layers(start, models)
+        is_trained = changes > MAX_DECAY_RATIO * changes.max(0)
+        heads = _list_rarely_trained(module, start, models, is_trained, f)
+        # Measured by this peer's own change, which no attacker can scale.
+        own = changes[list(received.trained).index(index)]
+        is_own = (own > 0) & ((changes > MAX_DECAY_RATIO * own).sum(0) <= f)
+        own_heads = set(compress(module.layers, is_own)).intersection(heads)
+        num_training = is_trained.any(1).sum()
+        problem = f"at most f={f} peers train some parameters ({{}}), so a robust mix discards that training"
+        if own_heads and num_training > f:
+            self._warn(heads, problem, module.layers)
+        if not is_early:
+            return
+        self._own_heads.append(own_heads if num_training > 2 * f else set())
+        self._first_start = start if len(self._own_heads) < HEAD_ROUNDS else None
+        # Sampled heads and experts change from round to round.
+        if may_refuse and own_heads and self._own_heads == [own_heads] * HEAD_ROUNDS:
+            patterns = json.dumps(_make_patterns(heads, module.layers))
+            remedy = f"pass local={patterns} at all peers to keep it, or local=[] to go on without it"
+            raise ModelError(f"{problem.format(format_names(heads))}: {remedy}")
 
     def _warn(self, names: Collection[str], problem: str, all_names: Collection[str]) -> None:
         if self._named.issuperset(names):
@@ -101,6 +108,30 @@ class ModuleWarnings:
         patterns = json.dumps(_make_patterns(names, all_names))
         problem = problem.format(format_names(names))
         log.warning("%s. If each peer has its own, pass local=%s at all peers", problem, patterns)
+
+
+def _measure_changes(module: ModuleState, start: Tensor, models: Sequence[Tensor]) -> NDArray[Any]:
+    """Return the distance of each model's layers from a loaded `start`, (models, layers)."""
+    changes = np.zeros((len(models), len(module.layers)))
+    for column, name in zip(changes.T, module.layers, strict=True):
+        loaded = module.round_layer(start, name)
+        column[:] = [float(module.view_layer(model, name).dist(loaded).nan_to_num(0, 0)) for model in models]
+    return changes
+
+
+def _list_rarely_trained(
+    module: ModuleState, start: Tensor, models: Sequence[Tensor], is_trained: NDArray[np.bool_], f: int
+) -> list[str]:
+    """Return the parameters that at most f models have changed. Rounding errors alone move a bias before BatchNorm."""
+    counts = is_trained.sum(0)
+    rare = []
+    for name, is_trainer in compress(zip(module.layers, is_trained.T, strict=True), (counts > 0) & (counts <= f)):
+        loaded = module.round_layer(start, name)
+        arrays = [module.view_layer(model, name) for model in compress(models, is_trainer)]
+        tolerances = 8 * torch.finfo(module.dtypes[name]).eps, ROUNDING_ERROR
+        if not all(array.allclose(loaded, *tolerances) for array in arrays):
+            rare.append(name)
+    return rare
 
 
 def sample_arrays(arrays: Mapping[str, Tensor]) -> dict[str, Tensor]:

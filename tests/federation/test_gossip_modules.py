@@ -3,7 +3,9 @@
 import copy
 import logging
 import math
+import re
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
@@ -14,8 +16,10 @@ from torch.nn.functional import mse_loss
 from byzflow import GossipPeer, ValidationLoss
 from byzflow.errors import ActorError, ArgumentError, FederationError, ModelError, SpecError
 from byzflow.peers.first_model import choose_first_state
+from byzflow.peers.mixer import Received
 from byzflow.peers.module_contract import ModuleContract
 from byzflow.peers.module_state import ModuleState
+from byzflow.peers.module_warnings import ModuleWarnings
 from tests.federation.loop_peers import WAIT_S, are_equal, make_addresses, run_sites, shift_model
 
 pytestmark = pytest.mark.medium
@@ -87,18 +91,83 @@ def test_wrong_patterns_are_refused(local, error, message):
         GossipPeer(nn.Linear(2, 2), make_addresses(3), 0, local=local)
 
 
-@pytest.mark.parametrize(("dtype", "options"), [(torch.float32, {}), (torch.bfloat16, {}), (None, {"sizes": [1] * 3})])
-@pytest.mark.parametrize("decay", [0, 1e-4])
-def test_one_warning_names_the_heads_that_single_peers_train(decay, dtype, options, caplog):
-    models = [make_network(heads=nn.ModuleList(nn.Linear(4, 2) for _ in range(3))).to(dtype) for _ in range(3)]
+def make_headed_models(count, dtype=None):
+    model = make_network(heads=nn.ModuleList(nn.Linear(4, 2) for _ in range(count))).to(dtype)
+    return [copy.deepcopy(model) for _ in range(count)]
 
-    def train(model, index):
-        shift_model(model.body)
-        shift_model(model.heads, -decay)
-        shift_model(model.heads[index])
 
-    train_peers(models, train, **options)
-    assert ["heads.0.weight" in line for line in list_warnings(caplog) if 'local=["heads.*"]' in line] == [True] * 3
+def list_refusals(models, train, **options):
+    """Return the error of each peer, or ""."""
+
+    def run_site(peers, index):
+        try:
+            with GossipPeer(models[index], peers, index, timeout=WAIT_S, **options) as peer:
+                for round in range(4):
+                    train(models[index], index, round)
+                    peer.mix()
+        except ModelError as error:
+            return f"round {round}: {error}"
+        return ""
+
+    return run_sites(run_site, len(models))
+
+
+def train_own_head(model, index, round, decay=0):
+    shift_model(model.body)
+    shift_model(model.heads, -decay)
+    shift_model(model.heads[index])
+
+
+@pytest.mark.parametrize(
+    ("decay", "dtype", "options"),
+    [
+        (0, torch.float32, {}),
+        (1e-4, torch.float32, {}),
+        (1e-4, torch.bfloat16, {}),
+        (0, None, {"sizes": [1] * 5}),
+        (1e-4, None, {"compression": "int4"}),
+    ],
+)
+def test_heads_that_single_peers_train_are_refused_early(decay, dtype, options):
+    for error in list_refusals(make_headed_models(5, dtype), partial(train_own_head, decay=decay), **options):
+        assert re.match(r'round 2: .*heads.0.weight.*local=\["heads.\*"\].*local=\[\]', error)
+
+
+@pytest.mark.parametrize(
+    ("options", "steps", "warnings"),
+    [({"local": ["heads.*"]}, 4, 0), ({"local": []}, 0, 3), ({"aggregator": "mean"}, 4 / 3, 0)],
+)
+def test_a_given_local_and_the_mean_refuse_no_head(options, steps, warnings, caplog):
+    models = make_headed_models(3)
+    expected = models[0].heads[0].bias + steps
+    assert list_refusals(models, train_own_head, **options) == [""] * 3
+    torch.testing.assert_close(models[0].heads[0].bias, expected)
+    assert caplog.text.count('local=["heads.*"]') == warnings
+
+
+def test_only_the_owner_of_a_single_head_refuses():
+    errors = list_refusals(make_headed_models(5), lambda model, index, round: train_own_head(model, index // 2, round))
+    assert errors[:4] == [""] * 4
+    assert 'local=["heads.2.*"]' in errors[4]
+
+
+def test_sampled_heads_need_no_argument():
+    def train(model, index, round):
+        train_own_head(model, (index + round // 2) % 3, round)
+
+    assert list_refusals(make_headed_models(3), train) == [""] * 3
+
+
+@pytest.mark.parametrize("step", [0, 250, 1e6])
+def test_an_attacker_cannot_make_a_shared_layer_look_like_a_head(step):
+    """With 250, only the attacker and peer 0 change the layer by more than a hundredth of the largest change."""
+    module = ModuleState(nn.Linear(1, 1))
+    start = module.read()._replace(parameters=torch.zeros(2))
+    steps = [3, 1, 1, 1, step]
+    trained = {node: start._replace(parameters=torch.tensor([1.0, size])) for node, size in enumerate(steps)}
+    warnings = ModuleWarnings(nn.Module(), module)
+    for round in range(3):
+        warnings.check_heads(Received(0, round, start, trained, (), ()), 0, f=2, may_refuse=True)
 
 
 def test_unused_layers_and_idle_peers_are_no_reason_for_local(caplog):

@@ -242,7 +242,7 @@ def test_an_array_that_at_most_f_peers_train_is_named_if_more_train_others(weigh
     model = nn.Linear(1, 1)
     module = ModuleState(model)
     received = receive_round(module, [[float(node < weights), float(node < biases)] for node in range(5)])
-    ModuleWarnings(model, module).check_round(received, 0, f=2)
+    ModuleWarnings(model, module).check_heads(received, 0, f=2, may_refuse=True)
     assert ("(bias)" in caplog.text) == bool(caplog.text) == is_named
 
 

@@ -76,7 +76,7 @@ def test_healthy_peers_end_with_one_model_near_the_plain_mean(kind, setting, cal
         fit_sites(modules, lambda index: [CALLBACKS[callback](tmp_path / f"{name}{index}")], **settings)
         return modules
 
-    modules = fit("robust")
+    modules = fit("robust", local=[] if kind == "Personal" else None)
     warnings = list_warnings(caplog)
     if kind in EXPECTED_WARNINGS:
         assert sum(EXPECTED_WARNINGS[kind] in line for line in warnings) == 3
@@ -96,6 +96,14 @@ def test_healthy_peers_end_with_one_model_near_the_plain_mean(kind, setting, cal
     )
     assert robust < untrained / 3
     assert abs(robust - plain) < untrained / 30
+
+
+def test_a_head_for_each_site_needs_local():
+    with pytest.raises(ModelError, match=r'local=\["offsets.\*"\]'):
+        fit_sites(make_modules(sites.Personal))
+    modules = make_modules(sites.Personal)
+    fit_sites(modules, gossip={"local": ["offsets.*"]})
+    assert all(module.offsets[module.index] != 0 for module in modules)
 
 
 @pytest.mark.parametrize(("every_n_steps", "rounds"), [(None, 4), (3, 6)])
