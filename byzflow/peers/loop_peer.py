@@ -94,6 +94,8 @@ class LoopPeer(LinkedNode):
         """The peers whose loops had ended in the latest round."""
         self.has_uncertain_result = False
         """Whether the last median lacked a model that may have reached other peers, and changed theirs."""
+        self.earlier_mixes = 0
+        """Those before all peers were resumed. The rounds on the wire begin anew."""
         self._round = 0  # the next one to finish
         self._own_offer: Offer | None = Offer(FIRST, state)
         self._offers: dict[NodeId, dict[int, Offer]] = {node: {} for node in self._since}
@@ -117,7 +119,7 @@ class LoopPeer(LinkedNode):
     @property
     def finished_mixes(self) -> int:
         """Those of the run, which this peer may have joined late."""
-        return max(self._round - 1, 0)
+        return self.earlier_mixes + max(self._round - 1, 0)
 
     async def join(self, module: ModuleState, first_buffers: str) -> None:
         """Agree on a first model, or catch up with a run that has begun."""
@@ -174,7 +176,7 @@ class LoopPeer(LinkedNode):
         self._end_round(state)
         receivers = self.network.lines.keys() - self._leavers
         for node, notice in self.notices.update(record, receivers, self._has_trained).items():
-            self.network.post([node], NOTICE, list(notice), received.round)
+            self.network.post([node], NOTICE, list(notice), received.round - self.earlier_mixes)
         absent = self._explain_missing(received.missing) | dict.fromkeys(self.finished, FINISHED_EARLY)
         basis = record.basis.copy()
         if "loss" in basis:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
-from difflib import get_close_matches
-from fnmatch import fnmatchcase
 from itertools import accumulate, compress, pairwise, starmap
 from typing import Any, NamedTuple
 
@@ -17,9 +15,10 @@ from torch.nn.utils.parametrize import ParametrizationList
 
 from byzflow.aggregation.model_arrays import is_statistic
 from byzflow.common.module_arrays import check_array, get_saved_buffers, is_plain_tensor, strip_wrappers
+from byzflow.common.name_patterns import is_match, select_names
 from byzflow.common.numerics import is_finite, view_bits
 from byzflow.common.torch_internals import list_unpersistent_buffers
-from byzflow.errors import ArgumentError, ModelError, SpecError
+from byzflow.errors import ModelError
 
 HASH_DIGITS = 8  # a hash only has to reveal a mistake
 LOSS_MODULE = nn.CrossEntropyLoss.__module__
@@ -240,7 +239,7 @@ class ModuleState:
         if not self._local:
             return {}
         aliases = _iterate_arrays(self._module, remove_duplicate=False)
-        local = {id(array) for name, array in aliases if any(_is_match(name, pattern) for pattern in self._local)}
+        local = {id(array) for name, array in aliases if any(is_match(name, pattern) for pattern in self._local)}
         return {name: array for name, array in _iterate_arrays(self._module) if id(array) in local}
 
     def _find_shared(self) -> dict[str, Tensor]:
@@ -254,18 +253,8 @@ class ModuleState:
         return parameters | buffers
 
 
-def list_patterns(local: Any) -> tuple[str, ...]:
-    if isinstance(local, str) or not isinstance(local, Sequence) or not all(isinstance(part, str) for part in local):
-        raise ArgumentError(f'local must be a list of shell patterns, such as ["heads.*"], got {local!r:.80}')
-    return tuple(local)
-
-
 def check_patterns(module: nn.Module, local: Sequence[str]) -> None:
-    for pattern in local:
-        names = [name for name, _ in _iterate_arrays(module, remove_duplicate=False)]
-        if not any(_is_match(name, pattern) for name in names):
-            examples = ", ".join(get_close_matches(pattern, names, cutoff=0))
-            raise SpecError(f"local: {pattern!r} matches no parameter or buffer; the nearest names are {examples}")
+    select_names("local", [name for name, _ in _iterate_arrays(module, remove_duplicate=False)], local)
 
 
 def _check_shared(name: str, array: Tensor) -> None:
@@ -296,10 +285,6 @@ def _is_opaque(array: Tensor) -> bool:
 
 def _needs_int64(name: str, array: Tensor) -> bool:
     return not (array.is_floating_point() or array.dtype == torch.bool or name.endswith("num_batches_tracked"))
-
-
-def _is_match(name: str, pattern: str) -> bool:
-    return fnmatchcase(name, pattern) or fnmatchcase(strip_wrappers(name), pattern)
 
 
 def _iterate_arrays(module: nn.Module, remove_duplicate: bool = True) -> Iterable[tuple[str, Tensor]]:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import glob
 import json
 from collections.abc import Collection, Mapping, Sequence
-from itertools import accumulate, compress
+from itertools import compress
 from logging import getLogger
 from typing import Any
 
@@ -14,7 +13,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from byzflow.common.module_arrays import locate_array, strip_wrappers
+from byzflow.common.module_arrays import locate_array
+from byzflow.common.name_patterns import summarize_names
 from byzflow.errors import ModelError
 from byzflow.peers.mixer import Received
 from byzflow.peers.module_state import ModuleState
@@ -97,7 +97,7 @@ class ModuleWarnings:
         self._first_start = start if len(self._own_heads) < HEAD_ROUNDS else None
         # Sampled heads and experts change from round to round.
         if may_refuse and own_heads and self._own_heads == [own_heads] * HEAD_ROUNDS:
-            patterns = json.dumps(_make_patterns(heads, module.layers))
+            patterns = json.dumps(summarize_names(heads, module.layers))
             remedy = f"pass local={patterns} at all peers to keep it, or local=[] to go on without it"
             raise ModelError(f"{problem.format(format_names(heads))}: {remedy}")
 
@@ -105,7 +105,7 @@ class ModuleWarnings:
         if self._named.issuperset(names):
             return
         self._named.update(names)
-        patterns = json.dumps(_make_patterns(names, all_names))
+        patterns = json.dumps(summarize_names(names, all_names))
         problem = problem.format(format_names(names))
         log.warning("%s. If each peer has its own, pass local=%s at all peers", problem, patterns)
 
@@ -158,14 +158,3 @@ def _has_changed(array: Tensor, before: Tensor) -> bool:
     array, before = array.float(), before.float()
     tolerance = ROUNDING_ERROR * float(before.nan_to_num(0, 0, 0).abs().max())
     return not torch.allclose(array, before, rtol=0, atol=tolerance, equal_nan=True)
-
-
-def _make_patterns(names: Collection[str], all_names: Collection[str]) -> list[str]:
-    """Return a pattern for each largest submodule that has only such arrays."""
-
-    def list_patterns(name: str) -> list[str]:
-        *parents, _ = parts = glob.escape(strip_wrappers(name)).split(".")
-        return [f"{path}*" for path in accumulate(f"{parent}." for parent in parents)] + [".".join(parts)]
-
-    too_wide = {pattern for name in set(all_names).difference(names) for pattern in list_patterns(name)[:-1]}
-    return list(dict.fromkeys(next(part for part in list_patterns(name) if part not in too_wide) for name in names))

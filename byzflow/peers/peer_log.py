@@ -7,6 +7,7 @@ from dataclasses import replace
 from logging import getLogger
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 import numpy as np
 
@@ -89,6 +90,17 @@ class PeerLog:
         )
         self._states = {**self._states, FINAL_MODEL: text}
         self.needs_attention = True
+
+    def state_dict(self) -> dict[str, Any]:
+        state = {"evidence": self._rounds.pack_evidence(), "audit_bytes": self._rounds.file_size}
+        return state | {"states": self._states, "needs_attention": self.needs_attention}
+
+    def load_state_dict(self, state: Mapping[str, Any], done: int) -> None:
+        """Go on after the `done` rounds of a `state_dict`."""
+        self._rounds.unpack_evidence(state["evidence"])
+        self._rounds.resume(state["audit_bytes"], done)
+        self._states = state["states"]
+        self.needs_attention = state["needs_attention"]
 
     def judge(self) -> Verdict | None:
         verdict = self._rounds.judge()

@@ -4,6 +4,7 @@ import pytest
 import torch
 from lightning.pytorch import callbacks
 
+from byzflow import make_verdict
 from tests.federation.loop_peers import are_equal, flatten_model
 from tests.lightning import gossip_sites as sites
 from tests.lightning.gossip_sites import fit_sites, make_modules
@@ -86,3 +87,21 @@ def test_a_periodic_checkpoint_has_an_average_with_the_steps_since_the_last_mix(
     assert not torch.equal(
         checkpoint["state_dict"]["head.bias"], checkpoint["byzflow_unmixed_model"]["mixed"]["head.bias"]
     )
+
+
+def test_a_checkpoint_holds_the_verdict_and_only_a_fit_resumes_it(tmp_path):
+    class Unlucky(sites.Plain):
+        def training_step(self, batch, batch_idx):
+            return self.compute_loss(batch * torch.nan if (self.index, self.global_step) == (2, 1) else batch)
+
+    def make_callbacks(index):
+        return [callbacks.ModelCheckpoint(tmp_path / str(index), "{epoch}", save_top_k=-1)]
+
+    trainer, unbroken = fit_sites(make_modules(Unlucky), make_callbacks)[0]
+    files = [tmp_path / site / "epoch=1.ckpt" for site in "012"]
+    assert "RobustGossip" in torch.load(files[0], weights_only=True)["callbacks"]
+    _, resumed = fit_sites(make_modules(Unlucky), checkpoints=files)[0]
+    trainer.validate(dataloaders=sites.Batches(9, 1), ckpt_path=files[0], verbose=False)
+    for verdict in make_verdict(unbroken), make_verdict(resumed):
+        assert (verdict.first_round, verdict.last_round) == (1, 4)
+        assert [(finding.participant, finding.kind) for finding in verdict.findings] == [("node 2", "rejected")]
