@@ -124,15 +124,18 @@ class _PartAggregator:
             return [], extras
         start = self.origin.arrays
         completed = replace(self, models=[{**start, **model} for model in self.models])
+        # A declared head may have so few owners that only the whole updates can limit it.
+        names = list(self.origin.weights) if self.receiver.heads else rare
         try:
-            result = completed.aggregate_part(everyone, rare, {**extras, "are_partial": True})
+            result = completed.aggregate_part(everyone, names, {**extras, "are_partial": True})
         except RowsError:  # each of their parts then reports its fault
             return [], extras
         if any(name not in result.state for name in owner_state):  # nobody owns an array
             return [], extras
         extras = {**extras, **{name: result.state[name] for name in owner_state}}
         learned = {}
-        for name, change in result.value.items():
+        for name in rare:
+            change = result.value[name]
             # An array that has converged needs no votes either.
             if change.any() or all(np.array_equal(model[name], start[name]) for model in completed.models):
                 learned[name] = change
