@@ -271,6 +271,11 @@ def test_a_penalty_or_a_dtype_is_no_use_of_a_random_layer(penalty):
     assert list(read_reply_weights(send_arrays(app, make_arrays(HEAD)))) == HEAD
 
 
+def test_the_check_lets_a_higher_order_operator_run():
+    app = make_app(lambda: WithSpare(use=lambda _, x: torch.cond(x.sum() > 0, torch.sin, torch.cos, (x,))))
+    assert list(read_reply_weights(send_arrays(app, make_arrays(HEAD)))) == HEAD
+
+
 def test_an_overflow_is_not_blamed_on_an_unused_layer():
     plugin = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=2.0**100))
     head = make_arrays(HEAD)

@@ -133,6 +133,8 @@ class _ReadWatch(DispatchMode):
     An array is used once an operation combines it with other data. A penalty only reduces it to one number.
     """
 
+    supports_higher_order_operators = True  # such as `torch.cond`, which then counts as one operation
+
     def __init__(self, arrays: Mapping[str, Tensor]) -> None:
         super().__init__()
         self.used: set[str] = set()
