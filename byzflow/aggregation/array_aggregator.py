@@ -108,9 +108,10 @@ class ArrayAggregator(StoredPart):
         count = max(known, len(members), len(self.sizes or ()))
         has_had_majority = receiver.round_index > 0 and receiver.f > 0  # then the others have only dropped out
         if rule.chooses_f and count < MIN_ASKED and not has_had_majority:
+            unprotected = "f=0" if receiver.server_loss is None else f"f=0 without {receiver.host.loss_option}"
             raise RowsError(
                 f"without f, a majority needs {MIN_ASKED} senders, got {count}: if more will come, pass f=1 to "
-                f"{receiver.host.name}; otherwise f=0, which tolerates no faulty sender"
+                f"{receiver.host.name}; otherwise {unprotected}, which tolerates no faulty sender"
             )
         if rule.chooses_f:
             if not receiver.round_index:

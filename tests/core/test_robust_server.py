@@ -314,3 +314,13 @@ def test_two_senders_with_f_0_keep_their_sizes_and_a_named_rule():
     assert byzflow.RobustServer("trimmed_mean", f=0).aggregate(updates).value == 2
     with pytest.raises(RowsError, match="needs 3 senders"):
         byzflow.RobustServer("krum").aggregate(updates)
+
+
+def test_the_stored_mean_of_two_senders_goes_on_with_validation_once_a_third_joins():
+    two = {0: torch.ones(4), 1: torch.ones(4)}
+    unprotected, server = byzflow.RobustServer(f=0), byzflow.RobustServer(server_loss=lambda step: -step.sum())
+    unprotected.aggregate(two, start=0)
+    server.load_state_dict(unprotected.state_dict())
+    with pytest.raises(RowsError, match="f=0 without server_loss"):
+        server.aggregate(two, start=0)
+    assert server.aggregate(two | {2: torch.full((4,), 999.0)}, start=0).value.max() < 10
