@@ -172,10 +172,9 @@ def _run_flower(sites, trace, folder):
             strategy = Robust(strategy, checkpoint=folder if sites.change == "resume" else None, **options)
         random.seed(len(trace.models))
         result = strategy.start(grid, to_record(trace.models[0]), stop, evaluate_fn=record_round)
-    trace.metrics["score"] = [metrics["score"] for metrics in result.evaluate_metrics_clientapp.values() if metrics]
-    trace.metrics["size"] = [
-        metrics["size"] for metrics in result.train_metrics_clientapp.values() if "size" in metrics
-    ]
+    for name, records in {"score": result.evaluate_metrics_clientapp, "size": result.train_metrics_clientapp}.items():
+        for key in name, f"robust-{name}":
+            trace.metrics[key] = [metrics[key] for metrics in records.values() if key in metrics]
     if isinstance(strategy, Robust):
         strategy.save_state(folder / "state")
         trace.state_bytes = (folder / "state").stat().st_size
@@ -187,7 +186,7 @@ def _run_older_flower(sites, trace, folder):
 
     options = _make_options(sites, trace, lambda record: name_arrays(to_numpy(record).values()), str)
     strategy = legacy.Robust(older.FedAvg(fraction_fit=sites.fraction, fraction_evaluate=sites.fraction), **options)
-    trace.metrics["score"] = []
+    trace.metrics |= {"score": [], "robust-score": []}
     parameters = ndarrays_to_parameters(list(trace.models[0].values()))
     for number in range(1, sites.rounds + 1):
         random.seed(number)
@@ -206,9 +205,10 @@ def _run_older_flower(sites, trace, folder):
             site = int(client.cid)
             if not sites.is_silent(site, number):
                 scores.append((client, EvaluateRes(OK, sites.report_score(site), sites.report_size(site), {})))
-        score, _ = strategy.aggregate_evaluate(number, _order(sites, scores), [])
+        score, twins = strategy.aggregate_evaluate(number, _order(sites, scores), [])
         if score is not None:
             trace.metrics["score"].append(score)
+            trace.metrics["robust-score"].append(twins["robust-loss"])
         trace.tolerances.append(strategy.robust.f)
         trace.weights.append({int(strategy.clients[node]): share for node, share in strategy.audit[-1].weights.items()})
         if number in _list_stops(sites):  # this API has no checkpoints
