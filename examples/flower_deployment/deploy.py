@@ -6,10 +6,10 @@
 Each step is one command of README.md, printed before it runs. All files are in one temporary folder, the ports are free
 ones, and all processes are ended.
 
-The exit code is 0 if the run completed, the audit named the malicious client, and a SuperNode without a registered key
-was refused. Otherwise it is 1, and one line gives the reason.
+The exit code is 0 if the run completed, the audit named the malicious client, and a site without a registered key could
+neither connect, nor register it, nor submit an app. Otherwise it is 1, and one line gives the reason.
 
-Needs flwr 1.35 or newer, `openssl` 3.0 or newer, and `ssh-keygen`.
+Needs flwr 1.41 or newer, `nginx`, `openssl` 3.0 or newer, and `ssh-keygen`.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ class Deployment:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.port, *self.node_ports = free_ports(2 + len(NODES))
+        self.port, self.public_port, *self.node_ports = free_ports(3 + len(NODES))
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.environment = os.environ | {
             "FLWR_HOME": str(folder / "flwr"),
             "FLWR_TELEMETRY_ENABLED": "0",
             "FLWR_DISABLE_UPDATE_CHECK": "1",
             "FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1",  # the apps' dependencies are installed already
-            "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
+            "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"]),
         }
 
     def certificates(self) -> None:
@@ -66,18 +66,38 @@ class Deployment:
         )
         home = self.folder / "flwr"
         home.mkdir()
-        (home / "config.toml").write_text(
-            f'[superlink.tls]\naddress = "127.0.0.1:{self.port}"\nroot-certificates = "{self.folder / "ca.crt"}"\n'
-        )
+        connections = [
+            f'[superlink.{name}]\naddress = "127.0.0.1:{port}"\nroot-certificates = "{self.folder / "ca.crt"}"\n'
+            for name, port in (("tls", self.port), ("public", self.public_port))
+        ]
+        (home / "config.toml").write_text("".join(connections))
 
     def superlink(self) -> None:
-        """Start the SuperLink, which accepts only SuperNodes with registered keys."""
+        """Start the SuperLink on loopback. It accepts only SuperNodes with registered keys."""
         self.start(
             "superlink",
             "flower-superlink --ssl-ca-certfile ca.crt --ssl-certfile server.pem --ssl-keyfile server.key "
             f"--enable-supernode-auth --host 127.0.0.1 --port {self.port} --database state.db",
         )
         self.wait(lambda: answers(self.port), "the SuperLink listens", "superlink")
+
+    def proxy(self) -> None:
+        """Start the reverse proxy, through which the sites reach the Fleet API and nothing else."""
+        config = Path(__file__).with_name("nginx.conf").read_text()
+        ports = {"44000": self.port, "44443": self.public_port}
+        (self.folder / "nginx.conf").write_text(re.sub("|".join(ports), lambda port: str(ports[port[0]]), config))
+        self.start("nginx", f"nginx -e stderr -p {shlex.quote(str(self.folder))} -c nginx.conf")
+        self.wait(lambda: answers(self.public_port), "the proxy listens", "nginx")
+
+    def check_control_is_closed(self) -> None:
+        """Raise Failed unless the proxy refuses a site that registers its own key, or submits an app."""
+        for command in ("flwr supernode register stranger.pub public", "flwr run app public"):
+            try:
+                output = self.call(command)
+            except Failed as refusal:
+                output = str(refusal)
+            if "403" not in output:
+                raise Failed(f"the proxy did not refuse {command!r}: {' '.join(output.split())}")
 
     def key(self, name: str) -> None:
         """Create a SuperNode's key pair."""
@@ -93,7 +113,7 @@ class Deployment:
         place = NODES.index(name) if name in NODES else len(NODES)
         self.start(
             name,
-            f"flower-supernode --superlink 127.0.0.1:{self.port} --root-certificates ca.crt "
+            f"flower-supernode --superlink 127.0.0.1:{self.public_port} --root-certificates ca.crt "
             f"--auth-supernode-private-key {name} --port {self.node_ports[place]} "
             f"--node-config 'partition-id={place} num-partitions={len(NODES)}'",
         )
@@ -103,9 +123,8 @@ class Deployment:
         listed = json.loads(self.call("flwr supernode list tls --format json", quiet=True))
         return sum(node["status"] == "online" for node in listed["nodes"])
 
-    def run(self, app: Path, config: str) -> Iterator[str]:
-        """Run an app and yield the lines of its log as they appear."""
-        shutil.copytree(app, self.folder / "app", ignore=shutil.ignore_patterns(".*", "__*"))
+    def run(self, config: str) -> Iterator[str]:
+        """Run the app and yield the lines of its log as they appear."""
         process = self.start("run", f'flwr run app tls --stream --run-config "{config}"')
         log, rest, deadline = self.folder / "run.log", "", time.monotonic() + LONGEST_RUN
         with log.open(errors="replace") as file:
@@ -207,11 +226,14 @@ def deploy(folder: Path, *, rounds: int, kill: bool) -> None:
     """Run all steps in order. Raises Failed."""
     deployment = Deployment(folder)
     try:
+        shutil.copytree(EXAMPLES / "flower_digits", folder / "app", ignore=shutil.ignore_patterns(".*", "__*"))
         deployment.certificates()
         deployment.superlink()
+        deployment.proxy()
         for name in (*NODES, "stranger"):
             deployment.key(name)
         ids = {name: deployment.register(name) for name in NODES}
+        deployment.check_control_is_closed()
         for name in (*NODES, "stranger"):
             deployment.supernode(name)
         # In this order, because each look at the list of SuperNodes starts `flwr`, and slows their start.
@@ -220,7 +242,7 @@ def deploy(folder: Path, *, rounds: int, kill: bool) -> None:
 
         log = []
         config = f"aggregator='auto' f=1 attack='wrong_keys' malicious=1 num-server-rounds={rounds}"
-        for line in deployment.run(EXAMPLES / "flower_digits", config):
+        for line in deployment.run(config):
             print(line, flush=True)
             log.append(line)
             if kill and "[ROUND 1/" in line:

@@ -18,6 +18,8 @@ from tests.flower_home import CAN_FIND_PROCESSES, find_processes_with_env, stop_
 
 SCRIPT = Path(deploy.__file__)
 FLOWER_VERSION = tuple(map(int, version("flwr").split(".")[:2]))
+SEARCH_PATH = os.pathsep.join([os.environ["PATH"], "/usr/sbin"])
+HAS_PROGRAMS = all(shutil.which(program, path=SEARCH_PATH) for program in ("nginx", "openssl", "ssh-keygen"))
 IDS = {"mallory": 1, "ann": 2, "bob": 3}
 LOG = ["round 1: mallory rejected: other keys", "round 1: bob rejected: no reply"]
 # Flower notices a lost SuperNode after two of its intervals, of 30 s. The one that is killed gets the shortest allowed.
@@ -56,7 +58,7 @@ def test_a_deployment_needs_a_new_folder(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.skipif(not CAN_FIND_PROCESSES, reason="looks in /proc for what is left running")
 @pytest.mark.skipif(FLOWER_VERSION < (1, 41), reason="it uses the commands of flwr 1.41")
-@pytest.mark.skipif(not all(map(shutil.which, ("openssl", "ssh-keygen"))), reason="needs openssl and ssh-keygen")
+@pytest.mark.skipif(not HAS_PROGRAMS, reason="needs nginx, openssl and ssh-keygen")
 def test_a_deployment_completes_names_the_attacker_and_cleans_up(tmp_path: Path) -> None:
     """With `--kill`, which does all that the script does without."""
     folder = tmp_path / "deployment"
@@ -79,3 +81,4 @@ def test_a_deployment_completes_names_the_attacker_and_cleans_up(tmp_path: Path)
     assert "No SuperNode found with the given public key" in (folder / "superlink.log").read_text()
     assert "SuperNode ID" not in (folder / "stranger.log").read_text()
     assert process.stdout.count("$ kill -9 bob") == 1
+    assert "$ flwr supernode register stranger.pub public" in process.stdout
