@@ -14,5 +14,6 @@ def test_crafted_replies_keep_the_bounds(setup):
     for sites, trace in zip(attacks, run(*attacks), strict=True):
         assert_bounded_steps(sites, trace)
         assert_bounded_statistics(sites, trace)
-        assert all(size < 61 for size in trace.metrics.get("size", ()))
-        assert all(0.49 < score < 0.61 for score in trace.metrics.get("score", ()))
+        assert all(size < 61 for size in trace.metrics.get("robust-size", ()))
+        assert all(0.49 < score < 0.61 for score in trace.metrics.get("robust-score", ()))
+        assert len(trace.metrics.get("robust-score", ())) == len(trace.metrics.get("score", ()))
