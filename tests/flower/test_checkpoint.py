@@ -194,6 +194,28 @@ def test_the_clipping_of_a_wrapper_inside_goes_on(tmp_path: Path) -> None:
         np.testing.assert_allclose(to_numpy(result.arrays)[name], values, atol=1e-5)
 
 
+@pytest.mark.sweep(quick=1)
+@pytest.mark.parametrize(
+    "option",
+    [
+        {"sizes": {100: 1, 101: 2, 102: 2}},
+        {"sizes": "latest"},
+        {"heads": []},
+        {"differences": ()},
+        {"trained": "*.weight"},
+        {"buffers": "server"},
+        {"buffer_names": "*.bias"},
+        {"tied": {"copy": "layer.bias"}},
+    ],
+    ids=str,
+)
+def test_a_finished_run_refuses_each_option_that_would_change_its_model(option: Any, tmp_path: Path) -> None:
+    model = make_initial_model(copy=np.ones(4, np.float32))
+    run_strategy(Robust(FedAvg(), checkpoint=tmp_path), make_grid(3), 1, model)
+    with pytest.raises(FederationError, match=f"other settings .{next(iter(option))} was"):
+        run_strategy(Robust(FedAvg(), checkpoint=tmp_path, **option), make_grid(3), 1, model)
+
+
 def test_a_finished_run_gives_its_result_again_and_trains_on_if_there_are_more_rounds(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

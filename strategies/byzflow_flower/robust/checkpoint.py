@@ -22,6 +22,7 @@ from byzflow.verdicts.recovery import format_exclusion
 from byzflow.verdicts.rounds import FLOWER
 from byzflow_flower.arrays.npy import encode_array
 from byzflow_flower.robust.run_settings import RunSettings
+from byzflow_flower.robust.sizes import NodeSizes
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.stored_metrics import EVALUATE, SERVER, TRAIN, StoredMetrics
 from byzflow_flower.robust.strategy_state import StrategyState
@@ -311,6 +312,15 @@ def _describe_options(robust: Robust, run: RobustRun) -> dict[str, Any]:
     rule = run.rule
     options: dict[str, Any] = {"aggregator": str(rule.aggregator), "f": rule.f, "fraction": rule.fraction}
     options |= {name: sorted(nodes) for name, nodes in run.get_node_options().items()}
+    options |= {"heads": run.receiver.heads, "differences": run.aggregator.reader.patterns}
+    options |= {"per_layer": rule.per_layer, "max_validated": run.receiver.max_validated}
+    options |= {name: getattr(robust, name) for name in ("trained", "buffers", "buffer_names")}
+    options["tied"] = sorted(run.aggregator.model.ties.leaders.items())
+    sizes = run.nodes.sizes
+    if isinstance(sizes, NodeSizes):
+        options["sizes"] = sorted((node, float(size)) for node, size in sizes.get_declared().items())
+    else:
+        options["sizes"] = sizes and sizes.description
     return options | {"examples_cap": robust.examples_cap, "server_loss": rule.has_validation}
 
 
