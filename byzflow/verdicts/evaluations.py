@@ -7,6 +7,7 @@ import re
 import statistics
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from byzflow.common.metric_names import drop_recalls
@@ -91,53 +92,48 @@ class Evaluation(NamedTuple):
         return any(self.medians[name] > 0 and self.metrics[name] > limits[name] for name in losses)
 
 
-class _Gap(NamedTuple):
-    value: float
-    median: float
-    evaluations: int  # the participant's last ones in a row with a gap
-
-
+@dataclass
 class ScoreGaps:
     """The participants whose values of a metric keep lying far from the others', too good or too bad.
 
     One mean cannot tell a false report from other data. So this is a remark, which makes nobody a suspect.
     """
 
-    def __init__(self) -> None:
-        self.gaps: dict[tuple[str, str], _Gap] = {}  # by participant and metric
-        self._num_evaluations = 0
-        self._announced: set[str] = set()
+    gaps: dict[tuple[str, str], tuple[float, float, int]] = field(default_factory=dict)
+    """By participant and metric: the latest value, its median, and the evaluations in a row with such a gap."""
+    num_evaluations: int = 0
+    announced: set[str] = field(default_factory=set)
 
     def add(self, reports: Reports, medians: Mapping[str, float] | None = None) -> str:
         """Compare the reports of one evaluation, and return a line for the log, or "". No participant gets two.
 
         Pass the `medians` of all participants if `reports` has only some of them.
         """
-        self._num_evaluations += 1
+        self.num_evaluations += 1
         for metric, values in _group_by_metric(reports).items():
             median = (medians or {}).get(metric, statistics.median_low(values.values()))
             deviation = statistics.median_low(abs(value - median) for value in values.values())
             for name, value in values.items():
-                earlier = self.gaps.pop((name, metric), None)
+                _, _, evaluations = self.gaps.pop((name, metric), (0, 0, 0))
                 if is_notable(value, median) and abs(value - median) > MIN_FAR_DEVIATIONS * deviation:
-                    self.gaps[name, metric] = _Gap(value, median, 1 if earlier is None else earlier.evaluations + 1)
+                    self.gaps[name, metric] = value, median, evaluations + 1
         texts = self._describe_participants(MIN_FAR_EVALUATIONS)
-        new = [name for name in texts if name not in self._announced]
-        if not new or len(self._announced) >= MAX_NAMES:  # among thousands of clients, some are always far
+        new = [name for name in texts if name not in self.announced]
+        if not new or len(self.announced) >= MAX_NAMES:  # among thousands of clients, some are always far
             return ""
-        self._announced.update(new)
+        self.announced.update(new)
         return _format_remark([texts[name] for name in new])
 
     def describe(self, ignored: Collection[str] = ()) -> str:
         """Return the remark for the verdict, or "". In a shorter run, a gap in each evaluation suffices."""
-        texts = self._describe_participants(min(MIN_FAR_EVALUATIONS, self._num_evaluations))
+        texts = self._describe_participants(min(MIN_FAR_EVALUATIONS, self.num_evaluations))
         return _format_remark([text for name, text in texts.items() if name not in ignored])
 
     def _describe_participants(self, min_evaluations: int) -> dict[str, str]:
         texts: dict[str, str] = {}
-        for (name, metric), gap in self.gaps.items():
-            if gap.evaluations >= min_evaluations:
-                texts.setdefault(name, f"{name} reports {metric} {gap.value:.3g} (median {gap.median:.3g})")
+        for (name, metric), (value, median, evaluations) in self.gaps.items():
+            if evaluations >= min_evaluations:
+                texts.setdefault(name, f"{name} reports {metric} {value:.3g} (median {median:.3g})")
         return texts
 
 

@@ -338,7 +338,8 @@ def attack_flower(random: Random, findings: AttackReport) -> None:
         honest = {rejection.node_id for rejection in round_audit.rejected} - {100 + place for place in places}
         findings.check_promise(not honest, f"honest clients {honest} were rejected")
     for metrics in result.evaluate_metrics_clientapp.values():
-        findings.check_promise(0.5 <= metrics["accuracy"] <= 0.6, f"the reported accuracy is {metrics['accuracy']:.2g}")
+        accuracy = metrics["robust-accuracy"]
+        findings.check_promise(0.5 <= accuracy <= 0.6, f"the trimmed accuracy is {accuracy:.2g}")
 
 
 def attack_ddp(random: Random, findings: AttackReport) -> None:

@@ -6,7 +6,7 @@ import logging
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord
-from flwr.common import EvaluateRes, GetParametersRes, ndarrays_to_parameters
+from flwr.common import FitRes, GetParametersRes, ndarrays_to_parameters
 from flwr.server import Server
 from flwr.server import strategy as older
 from flwr.serverapp.strategy import FedAvg
@@ -18,7 +18,6 @@ from byzflow_flower import LocalGrid, Robust, RoundAudit, legacy
 from tests.flower.audit_files import read_audits
 from tests.flower.federation import (
     make_client,
-    make_client_with_metrics,
     make_grid,
     make_initial_model,
     make_reply,
@@ -53,57 +52,22 @@ def test_an_entry_has_what_its_client_reports(report, claim, factor, tmp_path):
     assert "<i>" not in render_run_page(file)
 
 
-def make_scoring_grid(errors):
-    pairs = enumerate(zip([80, 10, 10], errors, strict=True))
-    return LocalGrid({node: make_client_with_metrics({"num-examples": n, "mae": mae}) for node, (n, mae) in pairs})
-
-
-@pytest.mark.parametrize(
-    ("first", "mode", "score", "lines"),
-    [(1.0, "capped", 2, 1), (2.0, "capped", 2, 0), (1.0, "mean", 1.2, 0)],
-)
-def test_the_log_says_once_that_clipping_has_moved_a_score(first, mode, score, lines, caplog):
+def test_the_summary_does_not_say_that_examples_weigh_the_updates(caplog):
     caplog.set_level(logging.INFO, "flwr")
-    result = run_strategy(Robust(FedAvg(), function_metrics=mode), make_scoring_grid([first, 2.0, 2.0]), 2)
-    for metrics in result.train_metrics_clientapp, result.evaluate_metrics_clientapp:
-        assert metrics[2]["mae"] == pytest.approx(score)
-    assert caplog.text.count('function_metrics="mean"') == lines
-    assert ("mean 1.2" in caplog.text) == ((first, mode) == (1, "capped"))
+    run_strategy(Robust(FedAvg()), LocalGrid(dict.fromkeys(range(3), make_client())), 1)
+    assert "Robust aggregation" in caplog.text
     assert "Weighted by" not in caplog.text
 
 
-@pytest.mark.parametrize(("mode", "loss"), [("capped", 2), ("mean", 1.2)])
-def test_the_same_option_restores_the_loss_of_the_older_api(mode, loss, caplog):
-    caplog.set_level(logging.INFO, "flwr")
-    strategy = legacy.Robust(older.FedAvg(), function_metrics=mode)
-    sample = strategy.configure_evaluate(1, ndarrays_to_parameters(START), make_client_manager(list("abc")))
-    reports = zip(sample, [(1.0, 80), (2.0, 10), (2.0, 10)], strict=True)
-    results = [(client, EvaluateRes(OK, *report, {})) for (client, _), report in reports]
-    assert strategy.aggregate_evaluate(1, results, [])[0] == pytest.approx(loss)
-    assert ("mean 1.2" in caplog.text) == (mode == "capped")
-
-
-@pytest.mark.parametrize(("option", "expected"), [(None, [2, 2, 2]), ("plausible", [1, 2, 3])])
-def test_three_clients_get_one_value_and_the_warning_names_the_remedy(option, expected, caplog):
-    class Listing(FedAvg):
-        def aggregate_evaluate(self, server_round, replies):
-            return MetricRecord({"all": sorted(reply.content["metrics"]["mae"] for reply in replies)})
-
-    result = run_strategy(Robust(Listing(), strategy_metrics=option), make_scoring_grid([1.0, 2.0, 3.0]), 1)
-    assert result.evaluate_metrics_clientapp[1]["all"] == expected
-    assert any("same value" in line and "plausible" in line for line in list_warnings(caplog)) == (option is None)
-
-
-@pytest.mark.parametrize("reads", [False, True])
-def test_an_older_subclass_is_warned_only_if_it_reads_a_result(reads, caplog):
+def test_an_older_subclass_is_warned_of_once(caplog):
     class Saving(older.FedAvg):
         def aggregate_fit(self, server_round, results, failures):
-            self.count = results[0][1].num_examples if reads else len(results)
+            assert {type(result) for _, result in results} == {FitRes}
             self.latest = super().aggregate_fit(server_round, results, failures)
             return self.latest
 
     run_fit_rounds(legacy.Robust(Saving(fit_metrics_aggregation_fn=lambda _: {})), 2)
-    assert sum("Saving.aggregate_fit" in line for line in list_warnings(caplog)) == reads
+    assert sum("Saving.aggregate_fit" in line for line in list_warnings(caplog)) == 1
 
 
 @pytest.mark.parametrize("has_own_sample", [False, True])

@@ -130,7 +130,7 @@ def test_a_function_that_raises_on_one_clients_metrics_gets_those_of_the_others(
     app = StrategyAndClients(
         lambda: older.FedAvg(evaluate_metrics_aggregation_fn=sum_correct), evaluate=evaluate_with_one_bad_client
     )
-    assert run_app(app, 1, f=1)[0]["evaluate"][1] == {"correct": 21}
+    assert run_app(app, 1, f=1)[0]["evaluate"][1]["correct"] == 21
     assert "those of the 6 clients" in caplog.text
 
 
@@ -144,9 +144,7 @@ def test_a_mistake_in_a_metric_function_still_ends_the_run():
         )
 
 
-@pytest.mark.sweep(quick=1)
-@pytest.mark.parametrize("clip", [False, True])
-def test_no_protected_number_leaves_the_range_of_honest_ones(clip):
+def test_no_protected_number_leaves_the_range_of_honest_ones():
     rng = random.Random(0)
     lies = [1e308, -1e308, 10**400, math.nan, math.inf, 0, 3.5, "9", True, [1.0], b"", None]
     num_checked = 0
@@ -156,7 +154,7 @@ def test_no_protected_number_leaves_the_range_of_honest_ones(clip):
         lie = rng.choice(lies)
         values = honest + [rng.choice([lie, lie, rng.choice(lies)]) for _ in range(f)]
         rng.shuffle(values)
-        protected = protect_claims([{} if value is None else {"steps": value} for value in values], f, clip=clip)
+        protected = protect_claims([{} if value is None else {"steps": value} for value in values], f)
         finite = [value for value in honest if math.isfinite(value)]
         assert len(finite) <= 2 * f or all("steps" in own for own in protected.values)
         for steps in (own["steps"] for own in protected.values if own):
@@ -217,20 +215,21 @@ def test_a_strategy_that_needs_text_which_differs_ends_in_one_line():
         sent.content["info"] = ConfigRecord({"factor": f"1.{message.metadata.dst_node_id}"})
         return sent
 
-    with pytest.raises(FederationError, match=r"'factor'.*metric function"):
+    with pytest.raises(FederationError, match=r"'factor'.*strategy_metrics"):
         run_strategy(
             Robust(MetricScaledFedAvg("info", "factor"), f=1),
             make_grid(hostile=dict.fromkeys(range(CLIENTS), make_client(reply_with_text_factor))),
         )
 
 
-def test_arrays_of_an_evaluation_are_clipped_for_a_step_of_the_app():
+@pytest.mark.parametrize(("shape", "total"), [((2, 2), 1018), ((3, 3), 18)])
+def test_arrays_of_an_evaluation_reach_a_step_of_the_app_unless_it_fails_on_them(shape, total):
     class ConfusionMatrixFedAvg(FedAvg):
         def aggregate_evaluate(self, server_round, replies):
             self.total = sum(reply.content["counts"]["0"].numpy() for reply in replies)
 
     def reply_with_confusion_matrix(message, metrics):
-        counts = np.full((2, 2), 10**9 if message.metadata.dst_node_id == 100 else 3)
+        counts = np.full(shape, 1000) if message.metadata.dst_node_id == 100 else np.full((2, 2), 3)
         content = RecordDict({"metrics": MetricRecord(metrics), "counts": ArrayRecord([counts])})
         return Message(content, reply_to=message)
 
@@ -238,7 +237,7 @@ def test_arrays_of_an_evaluation_are_clipped_for_a_step_of_the_app():
     run_strategy(
         robust, make_grid(hostile=dict.fromkeys(range(CLIENTS), make_client(evaluate=reply_with_confusion_matrix))), 1
     )
-    np.testing.assert_array_equal(robust.total, np.full((2, 2), 21), strict=True)
+    np.testing.assert_array_equal(robust.total, np.full((2, 2), total), strict=True)
 
 
 def test_missing_clients_do_not_vote_with_the_model_where_replies_are_differences():

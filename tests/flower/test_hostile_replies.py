@@ -123,14 +123,13 @@ def test_the_order_of_keys_does_not_matter() -> None:
     assert [audit.weights for audit in baseline.audit] == [audit.weights for audit in other.audit]
 
 
-def test_metrics_of_training_are_medians() -> None:
+def test_a_false_metric_of_training_does_not_move_its_twin() -> None:
     attacker = make_client(lambda message, arrays, metrics: make_reply(message, arrays, metrics | {"loss": 1e9}))
-    honest = run_strategy(Robust(FedAvg(), "median"), make_grid(), 1).train_metrics_clientapp[1]["loss"]
-    attacked_loss = run_strategy(
-        Robust(FedAvg(), "median"), make_grid(hostile={0: attacker}), 1
-    ).train_metrics_clientapp[1]["loss"]
-    plain = run_strategy(FedAvg(), make_grid(hostile={0: attacker}), 1).train_metrics_clientapp[1]["loss"]
-    assert abs(attacked_loss - honest) < 1 < 1e8 < plain
+    honest, attacked = (
+        run_strategy(Robust(FedAvg(), "median"), make_grid(hostile=hostile), 1).train_metrics_clientapp[1]
+        for hostile in ({}, {0: attacker})
+    )
+    assert abs(attacked["robust-loss"] - honest["loss"]) < 1 < 1e8 < attacked["loss"]
 
 
 EVALUATION_CASES = {
@@ -146,7 +145,7 @@ EVALUATION_CASES = {
 
 @pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("name", EVALUATION_CASES)
-def test_malicious_evaluation_replies_do_not_move_the_metrics(name: str) -> None:
+def test_malicious_evaluation_replies_do_not_move_the_twins(name: str) -> None:
     changes, reason = EVALUATION_CASES[name]
 
     def reply_with_false_metrics(message, metrics):
@@ -156,13 +155,13 @@ def test_malicious_evaluation_replies_do_not_move_the_metrics(name: str) -> None
     robust = Robust(FedAvg(), "median")
     result = run_strategy(robust, make_grid(hostile={HOSTILE_INDEX: make_client(evaluate=reply_with_false_metrics)}), 2)
     reported = result.evaluate_metrics_clientapp[2]
-    assert 0.5 <= reported["accuracy"] <= 0.56
+    assert 0.5 <= reported["robust-accuracy"] <= 0.56
     assert len(robust.evaluate_audit) == 2
     rejected = robust.evaluate_audit[1].rejected
     assert [(rejection.node_id, reason in rejection.reason) for rejection in rejected] == (
         [(HOSTILE_NODE, True)] if reason else []
     )
-    assert reported.keys() == {"accuracy"}
+    assert reported.keys() == {"accuracy", "robust-accuracy"}
 
 
 def test_an_evaluation_without_valid_replies_has_no_result() -> None:

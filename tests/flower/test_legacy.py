@@ -169,7 +169,7 @@ def test_missing_and_unrequested_results_do_not_end_the_round() -> None:
     assert strategy.audit[1].kept_model == "no reply can be used"
 
 
-def test_evaluation_reports_medians_and_names_the_malformed() -> None:
+def test_evaluation_reports_both_losses_and_names_the_malformed() -> None:
     strategy = legacy.Robust(
         make_fedavg_with_fit_metrics(evaluate_metrics_aggregation_fn=lambda all_: {"n": len(all_)}), "trimmed_mean", f=1
     )
@@ -181,8 +181,8 @@ def test_evaluation_reports_medians_and_names_the_malformed() -> None:
     results[6][1].loss = 1e30
     results[5][1].num_examples = -1
     loss, metrics = strategy.aggregate_evaluate(1, results, [])
-    assert loss == pytest.approx(2.5)
-    assert metrics == {"n": 6}
+    assert loss == pytest.approx(1e30 / 6)
+    assert metrics == pytest.approx({"n": 6, "robust-loss": 2.5, "robust-accuracy": 0.25})
     assert [rejection.node_id for rejection in strategy.robust.evaluate_audit[0].rejected] == [
         int(instructions[5][0].cid)
     ]

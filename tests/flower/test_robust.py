@@ -283,7 +283,7 @@ def test_the_audit_has_the_weight_of_each_client() -> None:
     assert sorted(first.weights.values()) == [0, 0, 0, 0, 0, 1]
     assert first.weights[100] == 0
     metrics = result.train_metrics_clientapp[1]
-    del metrics["loss"]
+    del metrics["loss"], metrics["robust-loss"]
     weights = {"robust-lowest-weight": 0, "robust-highest-weight": 1}
     assert metrics == {"robust-rejected": 0, "robust-missing": 1, "robust-suspects": 0, **weights}
     assert MetricRecord.inflate(metrics.deflate()) == metrics

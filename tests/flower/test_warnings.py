@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import copy
-import pickle
 
 import pytest
-from flwr.app import Array, ConfigRecord, MetricRecord
+from flwr.app import Array, ConfigRecord
 from flwr.serverapp.strategy import FedAdam, FedAvg, QFedAvg, Result
 
 from byzflow_flower import Robust
 from tests.flower.custom_strategies import MetricReadingFedAvg
 from tests.flower.federation import (
-    make_client,
     make_client_with_metrics,
     make_grid,
     make_initial_model,
-    make_reply,
     run_strategy,
 )
 from tests.flower.logs import list_warnings
@@ -41,43 +38,20 @@ def make_delegating_subclass(base):
     return DelegatingStrategy
 
 
-@pytest.mark.parametrize(
-    "kind",
-    [FedAvg, make_delegating_subclass(FedAvg), make_delegating_subclass(FedAdam)],
-)
-def test_a_subclass_that_only_passes_on_gets_no_warning_also_with_a_large_site(kind, caplog):
+@pytest.mark.parametrize("kind", [FedAvg, make_delegating_subclass(FedAvg), make_delegating_subclass(FedAdam)])
+def test_only_an_overridden_step_of_training_gets_a_warning_also_with_a_large_site(kind, caplog):
     large = make_client_with_metrics({"num-examples": 5000, "accuracy": 0.9})
     run_strategy(Robust(kind(), "auto", f=2), make_grid(hostile={0: large}), rounds=2)
-    assert list_warnings(caplog) == []
+    steps = [warning.split()[0] for warning in list_warnings(caplog)]
+    assert steps == ([] if kind is FedAvg else ["DelegatingStrategy.aggregate_train"])
 
 
 @pytest.mark.parametrize(
-    ("choice", "fraction", "steps"),
-    [
-        (None, 1.0, ["MetricReadingFedAvg.aggregate_train", "MetricReadingFedAvg.aggregate_evaluate"]),
-        (None, 0.0, ["MetricReadingFedAvg.aggregate_train"]),
-        *[(choice, 1.0, []) for choice in ("own", "plausible", "clipped", "median")],
-    ],
+    ("choice", "steps"), [(None, ["MetricReadingFedAvg.aggregate_train"]), ("own", []), ("median", [])]
 )
-def test_a_step_that_reads_replies_is_warned_of_once_unless_the_app_has_chosen(choice, fraction, steps, caplog):
-    run_strategy(
-        Robust(MetricReadingFedAvg(fraction_evaluate=fraction), "auto", f=2, strategy_metrics=choice),
-        make_grid(),
-        rounds=2,
-    )
+def test_a_step_that_reads_replies_is_warned_of_once_unless_the_app_has_chosen(choice, steps, caplog):
+    run_strategy(Robust(MetricReadingFedAvg(), "auto", f=2, strategy_metrics=choice), make_grid(), rounds=2)
     assert [warning.split()[0] for warning in list_warnings(caplog)] == steps
-
-
-@pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda message: pickle.loads(pickle.dumps(message))])
-def test_a_deep_copy_of_a_reply_is_a_plain_message_and_counts_as_reading(duplicate, caplog):
-    class ReplyCopyingFedAvg(FedAvg):
-        def aggregate_train(self, server_round, replies):
-            copies = list(map(duplicate, replies))
-            assert {type(message.content["metrics"]) for message in copies} == {MetricRecord}
-            return super().aggregate_train(server_round, copies)
-
-    run_strategy(Robust(ReplyCopyingFedAvg(), "auto", f=2), make_grid(), rounds=1)
-    assert len(list_warnings(caplog)) == 1
 
 
 def test_a_base_that_weighs_clients_is_warned_of_before_training(caplog):
@@ -100,7 +74,7 @@ def test_a_loop_of_its_own_is_warned_of_once(rounds, caplog):
 
 
 def test_an_unknown_step_is_warned_of_when_the_app_takes_it_from_robust(caplog):
-    assert Robust(make_delegating_subclass(FedAvg)(), "auto", f=2).aggregate_losses([1, 2]) == 3
+    assert Robust(make_delegating_subclass(FedAvg)(), f=2, strategy_metrics="median").aggregate_losses([1, 2]) == 3
     assert [warning.split()[0] for warning in list_warnings(caplog)] == ["DelegatingStrategy.aggregate_losses"]
 
 
@@ -141,28 +115,9 @@ def make_traffic_counting_strategy(base, count):
     ("base", "count"),
     [(FedAvg, count_record_bytes), (FedAdam, count_array_bytes)],
 )
-def test_a_subclass_that_counts_traffic_gets_its_count_and_no_warning(base, count, caplog):
+def test_a_subclass_that_counts_traffic_gets_its_count(base, count):
     plain, wrapped = make_traffic_counting_strategy(FedAvg, count), make_traffic_counting_strategy(base, count)
     run_strategy(plain, make_grid(), rounds=2)
     result = run_strategy(Robust(wrapped, "auto", f=2), make_grid(), rounds=2)
-    assert (wrapped.traffic, list_warnings(caplog)) == (plain.traffic, [])
+    assert wrapped.traffic == plain.traffic
     assert {type(array) for array in result.arrays.values()} == {Array}
-
-
-def test_a_subclass_that_decodes_the_clients_arrays_is_warned_of(caplog):
-    def sum_weights(message):
-        return sum(
-            array.numpy().sum() for record in message.content.array_records.values() for array in record.values()
-        )
-
-    run_strategy(Robust(make_traffic_counting_strategy(FedAvg, sum_weights), "auto", f=2), make_grid(), rounds=1)
-    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["TrafficCountingStrategy.aggregate_train"]
-
-
-def test_a_count_of_traffic_is_warned_of_if_clients_send_a_part_of_the_model(caplog):
-    site = make_client(
-        lambda message, arrays, metrics: make_reply(message, {"layer.bias": arrays["layer.bias"]}, metrics)
-    )
-    strategy = Robust(make_traffic_counting_strategy(FedAvg, count_array_bytes), "auto", f=2, trained=["*.bias"])
-    run_strategy(strategy, make_grid(hostile=dict.fromkeys(range(7), site)), rounds=1)
-    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["TrafficCountingStrategy.aggregate_train"]

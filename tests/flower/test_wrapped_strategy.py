@@ -101,9 +101,9 @@ def test_a_checkpoint_written_inside_the_strategy_is_the_model_that_is_sent_next
 
 def test_metrics_are_a_handful_however_many_clients_there_are() -> None:
     plain, robust = (run_strategy(strategy, make_grid(30), 1) for strategy in (FedAvg(), Robust(FedAvg(), f=2)))
-    assert len(robust.train_metrics_clientapp[1]) == len(plain.train_metrics_clientapp[1]) + 5
-    assert robust.evaluate_metrics_clientapp[1].keys() == plain.evaluate_metrics_clientapp[1].keys()
-    assert len(str(robust).splitlines()) <= len(str(plain).splitlines()) + 5
+    assert len(robust.train_metrics_clientapp[1]) == 2 * len(plain.train_metrics_clientapp[1]) + 5
+    assert robust.evaluate_metrics_clientapp[1].keys() == {"accuracy", "robust-accuracy"}
+    assert len(str(robust).splitlines()) <= len(str(plain).splitlines()) + 7
 
 
 def test_a_metric_function_gets_each_clients_metrics_and_false_ones_end_no_run() -> None:
@@ -122,7 +122,7 @@ def test_a_metric_function_gets_each_clients_metrics_and_false_ones_end_no_run()
     reported_metrics = run_strategy(
         strategy, make_grid(hostile={0: make_client(evaluate=reply_with_false_metrics)}), 1
     ).evaluate_metrics_clientapp[1]
-    assert reported_metrics["worst"] == 0.53  # it raised on the lie, and got the medians
+    assert list(reported_metrics) == ["robust-accuracy"]  # it raised on the lie
 
 
 # -- parameters as a list

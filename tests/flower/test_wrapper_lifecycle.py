@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import json
 import pickle
-import re
 from functools import partial
 
 import numpy as np
@@ -167,21 +166,14 @@ def make_grid_reporting_metrics(sizes, accuracies=ACCURACIES):
 def run_round_and_get_eval_metrics(sites):
     strategy = FedAvg(train_metrics_aggr_fn=aggregate_metric_records, evaluate_metrics_aggr_fn=aggregate_metric_records)
     result = run_strategy(Robust(strategy, f=1, sizes=dict(enumerate(SIZES, 100))), sites, rounds=1)
-    assert result.evaluate_metrics_clientapp[1]["examples"] == result.train_metrics_clientapp[1]["examples"]
     return dict(result.evaluate_metrics_clientapp[1])
 
 
-def test_a_declared_size_is_not_capped_and_not_warned_of(caplog):
-    assert run_round_and_get_eval_metrics(make_grid_reporting_metrics(SIZES)) == pytest.approx(
-        {"examples": 6150, "accuracy": 0.881, "correct": 5421}, 1e-3
-    )
-    assert not [message for message in caplog.messages if message.startswith("node ")]
-
-
-def test_a_claim_above_the_declared_size_is_capped_and_a_false_value_is_named(caplog):
-    assert run_round_and_get_eval_metrics(make_grid_reporting_metrics([10**9, *SIZES[1:]]))["examples"] == 6150
-    run_round_and_get_eval_metrics(make_grid_reporting_metrics(SIZES, [1e6, *ACCURACIES[1:]]))
-    assert re.search(r"node 100 alone.*'accuracy'", caplog.text)
+@pytest.mark.parametrize("claim", [SIZES[0], 10**9])
+def test_a_twin_weighs_a_site_up_to_its_declared_size(claim):
+    metrics = run_round_and_get_eval_metrics(make_grid_reporting_metrics([claim, *SIZES[1:]]))
+    assert metrics["examples"] == claim + sum(SIZES[1:])
+    assert metrics["robust-accuracy"] == pytest.approx(np.average(np.clip(ACCURACIES, 0.70, 0.74), weights=SIZES))
 
 
 def test_an_own_evaluation_sees_the_declared_site_as_it_reports():

@@ -23,7 +23,6 @@ import byzflow
 from byzflow.actors.process import ProcessBackend
 from byzflow.errors import UnknownOperator
 from byzflow.upgrade.states import list_converters, restore_state
-from byzflow_flower.robust.strategy import get_run
 from byzflow_lightning import RobustReducer
 from tests.released.releases import FOLDER, RELEASES, import_program
 
@@ -179,12 +178,6 @@ def test_the_pickled_files_of_a_record_open_whole(release, subtests):
                 upgraded = torch.load(file, pickle_module=byzflow.upgrade, weights_only=False)
                 plain = load_plainly(partial(torch.load, file, weights_only=False), release)
             copy_whole([upgraded, plain])
-
-
-@pytest.mark.parametrize("release", RELEASES)
-def test_a_strategy_of_the_older_api_guards_its_metric_function(release, held_objects):
-    strategy = load_upgraded(held_objects.read_objects(FOLDER / release)["strategy of the older API"][0])
-    assert strategy._inner.guard is get_run(strategy.robust).wrapped.guard
 
 
 def test_an_empty_graph_builder_of_an_earlier_release_names_its_nodes():

@@ -54,7 +54,6 @@ def test_a_pickle_loads_whole_or_fails_at_once(release, held_objects, subtests):
                 if name == "strategy of the older API":
                     run = get_run(instance.robust)
                     assert run.trail.client_ids is instance.clients
-                    assert instance._inner.guard is run.wrapped.guard
                     assert instance._inner.strategy is instance.strategy
                 if name == "reputation":
                     assert instance.add_round({}, {}, [Rejection(1, "bytes")], f=1).strikes == {1: 3}

@@ -104,6 +104,7 @@ class AuditTrail(StoredPart):
             "changes": self._changes.state_dict(),
             "reputation": vars(self.reputation),
             "kept_reports": {node: report._asdict() for node, report in self._kept_reports.items()},
+            "score_gaps": vars(self._score_gaps),
             "suspect_history": msgspec.to_builtins(self.suspect_history),
             "board_folder": None if self._board is None else self._board.get_logdir(),
         }
@@ -113,6 +114,7 @@ class AuditTrail(StoredPart):
         self._changes.load_state_dict(state["changes"])
         self.reputation = Reputation(**state["reputation"])
         self._kept_reports = {node: Evaluation(**report) for node, report in state["kept_reports"].items()}
+        self._score_gaps = ScoreGaps(**state.get("score_gaps", {}))
         self.suspect_history = msgspec.convert(state["suspect_history"], SuspectHistory | None)
         self._board = None if state["board_folder"] is None else _open_tensorboard(state["board_folder"])
 

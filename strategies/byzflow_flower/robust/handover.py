@@ -23,7 +23,7 @@ from byzflow_flower.robust.metric_functions import (
 )
 from byzflow_flower.robust.replies import Reply
 from byzflow_flower.robust.scores import Scores
-from byzflow_flower.robust.wrapping import list_nested_strategies
+from byzflow_flower.robust.wrapping import list_nested_strategies, skip_inner_reply_checks
 
 # Each client chooses the name of the record with its number of examples.
 MAIN_RECORD = None
@@ -185,7 +185,8 @@ def call_evaluation(strategy: Any, server_round: int, replies: Sequence[Reply], 
         compute = scores.compute_means if is_from_flower(function) else function
         return scores.add_twins(compute(contents, weighted_by))
 
-    with patch_metric_functions(list_nested_strategies(strategy), "evaluate_metrics_aggr_fn", aggregate_metrics):
+    functions = patch_metric_functions(list_nested_strategies(strategy), "evaluate_metrics_aggr_fn", aggregate_metrics)
+    with functions, skip_inner_reply_checks(strategy):
         metrics = call_with_fallbacks(
             partial(strategy.aggregate_evaluate, server_round),
             [reply.message for reply in replies],

@@ -9,13 +9,13 @@ from logging import getLogger
 from statistics import mode
 from typing import Any, TypeVar
 
-from flwr.serverapp.exception import AggregationError
+from flwr.serverapp.exception import AggregationError, InconsistentMessageReplies
 
 logger = getLogger("flwr")  # Flower's own
 Item = TypeVar("Item")
 MetricFunction = Callable[..., Any]
 DATA_ERRORS = (
-    *(AggregationError, ArithmeticError, AssertionError, AttributeError),
+    *(AggregationError, InconsistentMessageReplies, ArithmeticError, AssertionError, AttributeError),
     *(EOFError, LookupError, TypeError, ValueError),
 )
 """The errors that a client's value can cause. An app may raise any other to stop its run."""

@@ -7,8 +7,9 @@ with the dtypes and buffers that are sent out next.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
-from functools import cache
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
+from functools import cache, partial
 from typing import Any
 
 from flwr.app import ArrayRecord, Message, MetricRecord
@@ -93,6 +94,20 @@ def wrap_with_robust_average(strategy: Strategy, finish_model: Callable[[ArrayRe
     view: Any = _view_as(_make_robust_class(type(strategy)), strategy)
     view._finish_model = finish_model
     return view  # type: ignore[no-any-return]
+
+
+@contextmanager
+def skip_inner_reply_checks(strategy: Strategy) -> Iterator[None]:
+    """Let a FedAvg inside a wrapper take replies that differ in their metrics, as the outermost one does."""
+    inner = [layer for layer in list_nested_strategies(strategy)[1:] if isinstance(layer, FedAvg)]
+    checking = [layer for layer in inner if not find_custom_step(layer, [CHECK_REPLIES_STEP], averages=None)]
+    for layer in checking:
+        vars(layer)[CHECK_REPLIES_STEP] = partial(getattr(UncheckedFedAvg, CHECK_REPLIES_STEP), layer)
+    try:
+        yield
+    finally:
+        for layer in checking:
+            del vars(layer)[CHECK_REPLIES_STEP]
 
 
 def wrap_with_outer_steps(inner: Strategy, outer: Strategy, prepare_loop: Callable[[StartCall], None]) -> Strategy:

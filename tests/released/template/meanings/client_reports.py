@@ -23,7 +23,7 @@ def claims_and_means():
         metrics = MetricRecord({"num-examples": node, "client-id": 10 * node, "score": float(node)})
         return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
 
-    strategy = Robust(FedAvg(fraction_evaluate=0.0), "median", f=1, function_metrics="mean", audit_file="audit.jsonl")
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), "median", f=1, audit_file="audit.jsonl")
     result = strategy.start(LocalGrid(dict.fromkeys(range(1, 6), app)), ArrayRecord([np.zeros(2)]), 3)
     entry = byzflow.make_verdict("audit.jsonl").entries[0]
     return {"score": result.train_metrics_clientapp[3]["score"], "suspect": [entry.participant, entry.claim]}

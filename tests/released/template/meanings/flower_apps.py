@@ -130,21 +130,7 @@ def metric_function_gets_honest_values():
 def metric_function_with_a_false_number_of_examples():
     grid = make_grid(make_app(examples=[100] * 4 + [10**9], accuracies=[0.9] * 4 + [0.0]))
     result = start(Robust(FedAvg(evaluate_metrics_aggr_fn=weigh_accuracies), f=1), grid)
-    return {"accuracy": result.evaluate_metrics_clientapp[1]["accuracy"]}
-
-
-@program
-def function_metrics_are_capped_raw_or_medians():
-    def evaluate(strategy):
-        grid = make_grid(make_app(examples=[*EXAMPLES[:4], 10**6], accuracies=[*ACCURACIES[:4], 0.1]))
-        return dict(start(strategy, grid).evaluate_metrics_clientapp[1])
-
-    def make_inner():
-        return FedAvg(evaluate_metrics_aggr_fn=weigh_accuracies)
-
-    figures = {way: evaluate(Robust(make_inner(), f=1, function_metrics=way)) for way in ("capped", "raw", "median")}
-    settings = {"f": 1, "robust-function-metrics": "median"}
-    return figures | {"run-config": evaluate(Robust.from_run_config(make_inner(), settings))}
+    return {name: result.evaluate_metrics_clientapp[1][name] for name in ("accuracy", "robust-accuracy")}
 
 
 class Listing(FedAvg):
@@ -172,9 +158,9 @@ def own_steps_get_protected_replies():
 
 
 @program
-def strategy_metrics_are_own_clipped_or_medians():
+def strategy_metrics_are_own_or_medians():
     figures, accuracies = {}, [*ACCURACIES[:4], 500.0]
-    for way in ("", "own", "plausible", "clipped", "median"):
+    for way in ("", "own", "median"):
         strategy = Robust.from_run_config(own := Listing(), {"f": 1, "robust-strategy-metrics": way})
         start(strategy, make_grid(make_app(accuracies=accuracies)))
         figures[way or "default"] = {"losses": own.losses, "accuracies": own.accuracies}
