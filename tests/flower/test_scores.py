@@ -269,7 +269,7 @@ def test_a_client_whose_scores_stay_far_off_gets_a_remark(value, is_named, tmp_p
 @pytest.mark.parametrize(
     ("options", "factor"), [({}, 3), ({"f": 2}, 1), ({"f": 2, "examples_cap": 100}, 1), ({"server_loss": True}, 6)]
 )
-@pytest.mark.parametrize("boost", [1, 1e6])
+@pytest.mark.parametrize("boost", [4, 1e6])
 def test_a_claim_of_a_billion_examples_keeps_a_step_within_its_bound(options, factor, boost):
     """The claim can make "auto" stretch a step. The liars pull as the others do, which lets that stretch grow."""
     random = np.random.default_rng(0)
@@ -288,15 +288,18 @@ def test_a_claim_of_a_billion_examples_keeps_a_step_within_its_bound(options, fa
     if "server_loss" in options:
         options = {"server_loss": lambda arrays: float(np.square(to_numpy(arrays)["w"] - 1000).mean())}
     models = []
-    Robust(FedAvg(fraction_evaluate=0.0), **options).start(
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), **options)
+    strategy.start(
         LocalGrid({node: make_site(node) for node in range(10)}),
         to_record({"w": np.zeros(20)}),
         num_rounds=8,
         evaluate_fn=lambda _, arrays: models.append(to_numpy(arrays)["w"]),
     )
     longest = np.linalg.norm(np.diff(models, axis=0), axis=1).max() / np.linalg.norm(updates[2:], axis=1).max()
-    print("LONGEST", options, boost, longest)
     assert longest <= 1.5 * factor
+    assert max(sum(audit.weights.values()) for audit in strategy.audit) <= factor + 1e-6
+    if (factor, boost) == (3, 4):
+        assert longest > 1.5, "the claim has stretched no step, so the bound was not tried"
 
 
 def run_with_liars(strategy, clients, liars, rounds=1, factor=1):
