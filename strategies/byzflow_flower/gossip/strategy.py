@@ -164,7 +164,7 @@ class GossipStrategy:
 
         Raises ByzflowError if too few nodes connect, or if no node can train or mix in the first round.
         """
-        initial = SentModel.from_record(initial_arrays, self.buffer_names)
+        initial = SentModel.from_record(initial_arrays, self.buffer_names, infinite=None)
         neighbours = self._map_neighbours(self._wait_for_nodes(grid))
         bridges = find_bridges(self.graph.renamed(list(neighbours)))
         self.models = dict.fromkeys(neighbours, initial_arrays)

@@ -337,7 +337,7 @@ class AttackedGrid(Grid):
             self._state = {**self._state, str(node): memory}
 
     def _replace_attacker_replies(self, messages: Sequence[Message], replies: Sequence[Message]) -> list[Message]:
-        sent = SentModel.from_record(get_only_record(messages[0], ArrayRecord)[1], constants=None)
+        sent = SentModel.from_record(get_only_record(messages[0], ArrayRecord)[1], infinite=None)
         flagged = [(reply, self._is_attacker(reply)) for reply in replies]
         attackers = [reply for reply, is_attacker in flagged if is_attacker]
         attackers.sort(key=lambda reply: reply.metadata.src_node_id)  # so that each has the same part in every round
@@ -536,4 +536,4 @@ def _read_finite(reply: Message, sent: SentModel) -> dict[str, NDArray[Any]] | N
         arrays = sent.read_arrays(get_only_record(reply, ArrayRecord)[1])
     except ValueError:
         return None
-    return None if describe_non_finite(arrays) else arrays
+    return None if describe_non_finite(arrays, sent.arrays) else arrays

@@ -48,10 +48,10 @@ class LocalAttacker:
             raise self._probe.make_error(f"the attacker's training fails after it ({reply.error.reason})")
         if not is_training_result(reply):
             return False
-        sent = SentModel.from_record(received, buffer_names=None, constants=None)
+        sent = SentModel.from_record(received, buffer_names=None, infinite=None)
         name, record = get_only_record(reply, ArrayRecord)
         trained = sent.read_arrays(record)
-        if problem := describe_non_finite(trained):
+        if problem := describe_non_finite(trained, sent.arrays):
             line = "%s leaves the reply of node %d unchanged, because its %s"
             getLogger("flwr").warning(line, self._attack.name, reply.metadata.src_node_id, problem)
             return False

@@ -204,8 +204,8 @@ class InnerStrategy:
             handover.set_models(model for _ in replies)
         if self._noise is not None:
             handover.pad_replies(self._noise.clients, model, self._participants.requests[0])
-        # FedAdam subtracts Inf from Inf in constant arrays.
-        invalid_numbers = np.errstate(invalid="ignore" if self._model.sent.constants else None)
+        # FedAdam subtracts Inf from Inf in a mask.
+        invalid_numbers = np.errstate(invalid="ignore" if self._model.infinite else None)
         noise_source = nullcontext() if self._noise is None else self._noise.replace_generator()
         try:
             with invalid_numbers, allow_zero_step(self._privacy_wrappers), noise_source:

@@ -18,7 +18,7 @@ from byzflow.common.attributes import StoredPart
 from byzflow.common.name_lists import join_names
 from byzflow_flower.arrays.npy import encode_array
 from byzflow_flower.arrays.records import copy_arrays
-from byzflow_flower.arrays.sent_model import Arrays, SentModel
+from byzflow_flower.arrays.sent_model import Arrays, SentModel, list_infinite_arrays
 from byzflow_flower.arrays.ties import Ties
 from byzflow_flower.arrays.trained_arrays import add_frozen_arrays, extract_sent_model, select_trained_arrays
 from byzflow_flower.robust.replies import Reply
@@ -34,7 +34,7 @@ class ServerModel(StoredPart):
         "buffers": "buffers",
         "differences": "differences",
         "open_buffers": "open_buffers",
-        "constants": "_constants",
+        "constants": "infinite",
         "attached": "_attached",
         "has_matched": "_has_matched",
     }
@@ -48,7 +48,7 @@ class ServerModel(StoredPart):
         self.ties = Ties(tied)
         self.record = ArrayRecord()
         self.buffers: Arrays = {}  # their values in the next model
-        self._constants: Collection[str] | None = None  # found in the first model that is sent
+        self.infinite: Collection[str] | None = None  # the buffers that the first model has with Inf
         self._attached: frozenset[str] = frozenset()
         self._has_matched = False
 
@@ -59,18 +59,16 @@ class ServerModel(StoredPart):
         self.record = extract_sent_model(messages)
         part = select_trained_arrays(self.record, trained)
         untrained = {name: array for name, array in self.record.items() if name not in part}
-        self.sent = SentModel.from_record(part, buffers, self._constants, untrained)
+        is_first = not hasattr(self, "sent")
+        self.sent = SentModel.from_record(part, buffers, self.infinite, untrained)
+        if self.infinite is None:
+            self.infinite = list_infinite_arrays(self.sent.buffer_values)
         self._attached = frozenset(name for name in self.record if names and name not in names)
-        if self._constants is None:
+        if is_first:
             self.ties.check_against_model(self.record)
             self.ties.check_unreturned_arrays(self.record, self.record.keys() - part.keys(), part.keys())
-            if examples := ", ".join(sorted(self.sent.constants)[:3]):
-                logger.warning(
-                    "configure_train: arrays with Inf, such as %s, are constant: nothing trains them", examples
-                )
             if warning := self.sent.describe_if_mostly_integers():
                 logger.warning("configure_train: %s", warning)
-        self._constants = self.sent.constants
 
     @property
     def origin(self) -> SentModel:
