@@ -37,7 +37,7 @@ class RobustAggregator(ModelAggregator):
 
     def aggregate_model(self) -> FLModel:
         """Return the robust mean of this round's updates, with the metrics by which FLARE stops and saves a model."""
-        outcome = self._server.aggregate(self._updates)
+        outcome = self._server.aggregate(self._updates, start=0)
         metrics = self._summarize_metrics()
         self.reset_stats()
         return FLModel(params_type=ParamsType.DIFF, params=outcome.value, metrics=metrics or None)

@@ -74,6 +74,7 @@ def pack_run(run: RobustRun) -> Plain:
         "client_loss": host.validators and host.validators.settings,
         "max_validated": receiver.max_validated,
         "trusted_nodes": receiver.trusted,
+        "heads": receiver.heads,
         "audit": receiver.needs_audit,
         "pool": receiver.pool and receiver.pool.__getstate__(),
         "checkpoint": run.checkpoint,
@@ -134,6 +135,7 @@ def _build_run(arguments: Plain) -> RobustRun:
         server_loss=loss,
         max_validated=arguments["max_validated"],
         trusted=arguments["trusted_nodes"],
+        heads=arguments.get("heads"),
         needs_audit=arguments["audit"],
     )
     if arguments["pool"] is not None:
