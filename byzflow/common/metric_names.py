@@ -8,6 +8,8 @@ RECALL = "recall/"
 """The prefix of the recall of one class, as in "recall/ill"."""
 SITE = "site/"
 """The prefix of a metric on the test data of one site, as in "site/cleveland/auc"."""
+ROBUST = "robust/"
+"""The prefix of the trimmed estimate of a metric that a federation pools over its sites, as in "robust/auc"."""
 SHARES = ("accuracy", "balanced_accuracy", "auc", "attack_success")
 IMBALANCE_GAP = 0.1
 """Accuracy misleads if the balanced accuracy is lower by more than this."""
@@ -17,6 +19,7 @@ MAX_RECALLS = 10
 
 def get_base_name(name: str) -> str:
     """Return a metric's name without its site or class: "auc" for "site/a/auc", and "recall" for "recall/ill"."""
+    name = name.removeprefix(ROBUST)
     if name.startswith(RECALL) or (name.startswith(SITE) and f"/{RECALL}" in name):
         return "recall"
     return name.rpartition("/")[2] if name.startswith(SITE) else name
@@ -29,7 +32,18 @@ def add_site_prefix(site: str, metrics: Mapping[str, float]) -> dict[str, float]
 
 def drop_recalls(metrics: Mapping[str, float]) -> dict[str, float]:
     """Return the metrics that fit into one line: all except those of single classes."""
-    return {name: value for name, value in metrics.items() if not name.startswith(RECALL)}
+    return {name: value for name, value in metrics.items() if not name.startswith((RECALL, ROBUST + RECALL))}
+
+
+def select_trimmed(metrics: Mapping[str, float], basis: Mapping[str, object]) -> dict[str, float]:
+    """Return the metrics by which byzflow chooses: each trimmed estimate, under the plain name.
+
+    If the `basis` of the round says that the plain metrics are self-reported, none counts without such an estimate.
+    """
+    trimmed = {name.removeprefix(ROBUST): value for name, value in metrics.items() if name.startswith(ROBUST)}
+    if basis.get("has_claimed_metrics"):
+        return trimmed
+    return {name: value for name, value in metrics.items() if not name.startswith(ROBUST)} | trimmed
 
 
 def hides_rare_classes(metrics: Mapping[str, float]) -> bool:
