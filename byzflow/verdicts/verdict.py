@@ -96,6 +96,7 @@ class Verdict:
     training : a sentence for each state that holds: "diverged", "constant", "missed class", "improving", "idle"
         (rounds without a step), "simulated" (attackers), and "earlier runs" (in the same file).
         "unchanged" tells that no round changed the model, and "data" that a fault moves over the ranks.
+        "units" has the sites whose column summaries widen a scale, as another unit does.
         "validation" reports a `server_loss` that was wrong, unsuitable or unavailable.
         "protection" reports more suspects than f in a round, or a validation loss above twice its first value.
         "few replies" reports rounds without a majority or with short steps, and "large sites" those that were clipped.
