@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from tests.devices.cpu_comparison import needs_simulation
+from tests.lightning.restart_loaders import needs_loaders
 from tests.lightning.restarts import ERROR_TEXT, RANKS, Fault, Job, make_restart_check, read_saved_step
 from tests.second_device import DEVICE, SIMULATED_DEVICE
 from tests.tiers import weekly_case
@@ -18,6 +19,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals"),
     pytest.mark.skipif(not HAS_DEVICES, reason=f"it needs {RANKS} GPUs"),
+    needs_loaders,
 ]
 
 
@@ -31,13 +33,13 @@ def check_restart(tmp_path_factory):
     [
         ("RobustDDP", "", Fault("kill", "training_step", site="remote"), 4),
         ("RankWatch", "", Fault("hang", "training_step", rank=2), 4),
-        weekly_case("RobustDDP", "", Fault("hang", "validation_step", 2), 9),
+        weekly_case("RobustDDP", "", Fault("hang", "validation_step", 2), 8),
         weekly_case("RobustDDP", "", Fault("hang", "training_step", rank=0), 4),
         weekly_case("RobustDDP", "synced", Fault("hang", "training_step"), 4),
         weekly_case("RobustDDP", "", Fault("kill", "training_step", rank=0), 4),
         weekly_case("RobustDDP", "", Fault("kill", "training_step", rank=0, site="own store"), 4),
-        weekly_case("RankWatch", "", Fault("hang", "validation_step", 2), 9),
-        weekly_case("RankWatch", "", Fault("hang", "on_train_epoch_end", rank=0), 6),
+        weekly_case("RankWatch", "", Fault("hang", "validation_step", 2), 8),
+        weekly_case("RankWatch", "", Fault("hang", "on_train_epoch_end", rank=0), 5),
         weekly_case("RankWatch", "", Fault("kill", "training_step", rank=0, site="remote"), 4),
     ],
     ids=str,
@@ -60,10 +62,10 @@ def test_a_failed_rank_is_named_with_its_error(rank, check_restart):
     [
         ("RobustDDP", "synced", "training_step", 4),
         weekly_case("RobustDDP", "", "training_step", 4),
-        weekly_case("RobustDDP", "", "validation_step", 6),
+        weekly_case("RobustDDP", "", "validation_step", 5),
         weekly_case("RobustDDP", "synced", "backward", 4),
         weekly_case("RankWatch", "", "training_step", 4),
-        weekly_case("RankWatch", "", "validation_step", 6),
+        weekly_case("RankWatch", "", "validation_step", 5),
         weekly_case("RankWatch", "full device", "backward", 4),
     ],
 )

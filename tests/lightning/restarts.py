@@ -25,12 +25,13 @@ import torch
 import torch.distributed as dist
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, OnExceptionCheckpoint
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 from byzflow_lightning import RankWatch, RobustDDP
 from byzflow_lightning.ddp import termination
 from byzflow_lightning.ddp.stalls import watch
 from tests.lightning.ranks import prepare_forks
+from tests.lightning.restart_loaders import make_hugging_face_stream, make_stateful_loader
 from tests.lightning.stalls import DEADLINE_S, run_job
 from tests.preloaded import LIGHTNING, preloaded_python
 from tests.second_device import SIMULATED_DEVICE
@@ -59,7 +60,7 @@ class Job:
     """What is trained. `extra` names a variant of the module or the Trainer."""
 
     tool: str = "RobustDDP"
-    loader: str = "stateful"  # or stream, which has no length; or torch's: plain, or unequal
+    loader: str = "stateful"  # torchdata's; or stream, of Hugging Face within it; or torch's: plain, or unequal
     extra: str = ""
     device: str = "cpu"
 
@@ -86,34 +87,6 @@ def make_batch(*key):
     return x, (x[:, 0] > 0).long()
 
 
-class Stream:
-    """Its state counts the batches that it has given out, as that of torchdata's loader does."""
-
-    def __init__(self, module):
-        self.module = module
-        self.epoch = self.position = 0
-
-    def __iter__(self):
-        if self.position == BATCHES:
-            self.epoch += 1
-            self.position = 0
-        while self.position < BATCHES:
-            self.module.enter("fetch")
-            self.position += 1
-            yield make_batch(self.epoch, self.position, dist.get_rank())
-
-    def state_dict(self):
-        return {"epoch": self.epoch, "position": self.position}
-
-    def load_state_dict(self, state):
-        vars(self).update(state)
-
-
-class StatefulLoader(Stream):
-    def __len__(self):
-        return BATCHES
-
-
 class Classifier(pl.LightningModule):
     def __init__(self, job, fault):
         super().__init__()
@@ -122,6 +95,7 @@ class Classifier(pl.LightningModule):
         layers = [nn.Linear(8, 8), nn.Identity() if job.tool == "RankWatch" else norm(8), nn.Dropout(0.1)]
         self.net = nn.Sequential(*layers, nn.Linear(8, 2))
         self.trained_batches = 0
+        self.losses = []  # no checkpoint has them
         self.automatic_optimization = job.extra != "manual"
         self.register_buffer("started_epochs", torch.tensor(0))
 
@@ -160,6 +134,7 @@ class Classifier(pl.LightningModule):
 
     def training_step(self, batch, index):
         loss = self.scale * nn.functional.cross_entropy(self.net(batch[0]), batch[1])
+        self.losses.append(loss.detach())
         if self.job.extra == "training metric":
             self.log("loss", loss, on_step=False, on_epoch=True, sync_dist=True)
         if not self.automatic_optimization:
@@ -171,6 +146,10 @@ class Classifier(pl.LightningModule):
 
     def on_train_batch_end(self, *_):
         self.trained_batches += 1
+
+    def on_train_epoch_end(self):
+        assert self.losses
+        self.losses.clear()
 
     def validation_step(self, batch, index):
         loss = nn.functional.cross_entropy(self.net(batch[0]), batch[1])
@@ -199,10 +178,18 @@ class Classifier(pl.LightningModule):
             count = BATCHES + 2 * (self.global_rank == 2)
             batches = [make_batch(index, self.global_rank) for index in range(count)]
             return DataLoader(batches, batch_size=None, generator=torch.Generator())  # so all ranks draw alike
-        if self.job.loader != "plain":
-            return {"stateful": StatefulLoader, "stream": Stream}[self.job.loader](self)
         parts = zip(*map(make_batch, range(BATCHES * RANKS)), strict=True)
-        return DataLoader(TensorDataset(*map(torch.cat, parts)), 8, shuffle=True)
+        data = TensorDataset(*map(torch.cat, parts))
+        if self.job.loader == "plain":
+            return DataLoader(data, 8, shuffle=True)
+        if self.job.loader == "stream":
+            stream = make_hugging_face_stream(range(self.global_rank, len(data), RANKS))
+            return make_stateful_loader(stream, 8, collate_fn=lambda rows: self.collate([data[r["id"]] for r in rows]))
+        return make_stateful_loader(data, 8, has_sampler=True, collate_fn=self.collate)
+
+    def collate(self, samples):
+        self.enter("fetch")
+        return default_collate(samples)
 
     def val_dataloader(self):
         count = 1 + 2 * self.global_rank if self.job.extra == "uneven" else 2

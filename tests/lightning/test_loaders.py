@@ -1,14 +1,13 @@
 """RobustDDP works with any data loader, and ends the run at once where it cannot skip a step."""
 
 import sys
-from importlib.util import find_spec
-from pathlib import Path
 
 import pytest
 from torch._utils import ExceptionWrapper
 
 from byzflow.errors import format_error
 from tests.lightning.launcher_faults import ERROR_TEXT
+from tests.lightning.restart_loaders import HAS_LOADERS, NO_LOADERS
 from tests.lightning.shutdowns import EVENT_STEP, RANKS, assert_all_ranks_failed, run_shutdown_cases
 from tests.tiers import weekly_case
 
@@ -18,8 +17,8 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it forks, and s
 
 @pytest.fixture
 def loader_reports(run_on_ranks, monkeypatch):
-    if not (Path(sys.prefix, "loaders").is_dir() or find_spec("torchdata")):
-        pytest.skip("torchdata and datasets are not there: make .venv/ready-dev")
+    if not HAS_LOADERS:
+        pytest.skip(NO_LOADERS)
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     return run_on_ranks(RANKS, "loaders")
 

@@ -4,6 +4,7 @@ import sys
 
 import pytest
 
+from tests.lightning.restart_loaders import needs_loaders
 from tests.lightning.restarts import (
     EPOCHS,
     ERROR_TEXT,
@@ -18,7 +19,11 @@ from tests.lightning.restarts import (
 )
 from tests.tiers import weekly_case, weekly_except
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals"),
+    needs_loaders,
+]
 KINDS = ("hang", "kill")
 # Each hook meets each epoch, each rank and both kinds.
 FAULTS = [
@@ -45,29 +50,29 @@ def test_a_restart_loses_nothing(fault, check_restart):
 @pytest.mark.parametrize(
     ("job", "fault", "steps"),
     [
-        (Job(loader="plain", extra="max_steps"), Fault("kill", "validation_step", 2), 9),
+        (Job(loader="plain", extra="max_steps"), Fault("kill", "validation_step", 2), 8),
         weekly_case(Job(loader="plain"), Fault("kill", "training_step"), 4),
         weekly_case(Job(loader="unequal"), Fault("kill", "training_step"), 4),
-        weekly_case(Job(loader="unequal"), Fault("kill", "validation_step"), 6),
+        weekly_case(Job(loader="unequal"), Fault("kill", "validation_step"), 5),
         weekly_case(Job(loader="stream"), Fault("kill", "training_step"), 4),
-        weekly_case(Job(loader="stream"), Fault("kill", "validation_step"), 6),
+        weekly_case(Job(loader="stream"), Fault("kill", "validation_step"), 5),
         weekly_case(Job(loader="stream"), Fault("kill", "on_train_epoch_start"), 3),
         weekly_case(Job("RankWatch"), Fault("hang", "training_step", rank=0), 4),
-        weekly_case(Job("RankWatch"), Fault("kill", "validation_step", 2), 9),
-        weekly_case(Job(extra="early stopping"), Fault("kill", "on_train_epoch_end"), 6),
+        weekly_case(Job("RankWatch"), Fault("kill", "validation_step", 2), 8),
+        weekly_case(Job(extra="early stopping"), Fault("kill", "on_train_epoch_end"), 5),
         weekly_case(Job(extra="periodic"), Fault("kill", "training_step"), 4),
         weekly_case(Job(extra="periodic"), Fault("kill", "on_train_batch_end", 0), 1),
         weekly_case(Job(extra="manual"), Fault("kill", "training_step"), 4),
-        weekly_case(Job(extra="verbose"), Fault("kill", "validation_step"), 6),
+        weekly_case(Job(extra="verbose"), Fault("kill", "validation_step"), 5),
         weekly_case(Job(extra="verbose"), Fault("kill", "on_train_epoch_start"), 3),
-        weekly_case(Job(extra="averaging"), Fault("kill", "validation_step"), 6),
+        weekly_case(Job(extra="averaging"), Fault("kill", "validation_step"), 5),
         weekly_case(Job(extra="training metric"), Fault("kill", "validation_step"), 3),
-        weekly_case(Job(), Fault("error", "on_validation_end", 2, rank=-1), 9),
+        weekly_case(Job(), Fault("error", "on_validation_end", 2, rank=-1), 8),
         weekly_case(Job(), Fault("error", "on_train_batch_end", rank=-1), 4),
         weekly_case(Job(), Fault("sigterm", "training_step", 0), 1),
         weekly_case(Job(), Fault("sigterm", "on_train_epoch_end", 2), 9),
-        weekly_case(Job(extra="uneven"), Fault("sigterm", "training_step", 2), 9),
-        (Job(extra="uneven"), Fault("sigterm", "validation_step", 2, rank=2), 9),
+        weekly_case(Job(extra="uneven"), Fault("sigterm", "training_step", 2), 8),
+        (Job(extra="uneven"), Fault("sigterm", "validation_step", 2, rank=2), 8),
     ],
     ids=str,
 )

@@ -11,7 +11,7 @@ from typing import Any
 
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
-from byzflow_lightning.ddp.stalls.resume import Stage, name_point_in_checkpoints
+from byzflow_lightning.ddp.stalls.resume import Stage, is_after_last_batch, name_point_in_checkpoints
 from byzflow_lightning.ddp.termination import MAX_EVALUATION_WAIT_S
 from byzflow_lightning.reducer.agreement import Numbers
 from byzflow_lightning.reducer.fsdp import is_sharded
@@ -41,11 +41,13 @@ class Requeue:
         if self._signal is not None:
             wrap_method(self._connector, internals.REQUEUE_HANDLER, self._note_signal)
             wrap_method(trainer.fit_loop.epoch_loop, "on_advance_end", self._end_batch)
+            wrap_method(trainer.fit_loop, "on_advance_end", self._end_epoch)
 
     def release(self) -> None:
         if self._signal is not None:
             unwrap_method(self._connector, internals.REQUEUE_HANDLER)
             unwrap_method(self._trainer.fit_loop.epoch_loop, "on_advance_end")
+            unwrap_method(self._trainer.fit_loop, "on_advance_end")
 
     def _note_signal(self, _handler: Method, _number: int, _frame: Any) -> None:
         if self._signal_time is None:
@@ -59,9 +61,16 @@ class Requeue:
 
     def _end_batch(self, end_batch: Method, *args: Any, **kwargs: Any) -> None:
         end_batch(*args, **kwargs)
+        if not self._is_due or is_after_last_batch(self._trainer):
+            return
         is_automatic = self._trainer.lightning_module.automatic_optimization
-        if self._is_due and not (is_automatic and internals.is_accumulating(self._trainer)):  # no file has gradients
+        if not (is_automatic and internals.is_accumulating(self._trainer)):  # no file has gradients
             self._run_handler("validated")
+
+    def _end_epoch(self, end_epoch: Method) -> None:
+        end_epoch()
+        if self._is_due:
+            self._run_handler("epoch ended")
 
     def run_if_overdue(self) -> None:
         """Let rank 0 requeue in a long evaluation. The ranks cannot meet there, so it saves no sharded state."""
@@ -77,7 +86,9 @@ class Requeue:
                 self._is_due = is_due
 
     def _run_handler(self, stage: Stage) -> None:
-        with nullcontext() if self._trainer.sanity_checking else name_point_in_checkpoints(self._trainer, stage):
+        trainer = self._trainer
+        generators = trainer.strategy._stall_watch.epoch_generators
+        with nullcontext() if trainer.sanity_checking else name_point_in_checkpoints(trainer, stage, generators):
             self._handler(self._signal, None)
         self._signal_time = None  # also that of a signal which has come meanwhile
         self._is_due = False

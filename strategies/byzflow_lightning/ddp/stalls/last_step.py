@@ -18,8 +18,17 @@ from torch.nn.parallel import DistributedDataParallel
 from byzflow.common.numerics import view_as_bytes
 from byzflow.errors import format_error
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.hooks import Method, do_nothing, replace_method, restore_attribute, set_attribute
+from byzflow_lightning.ddp.hooks import (
+    Method,
+    do_nothing,
+    replace_method,
+    restore_attribute,
+    set_attribute,
+    unwrap_method,
+    wrap_method,
+)
 from byzflow_lightning.ddp.monitors import ROBUST, find_monitored_names, strip_step_or_epoch
+from byzflow_lightning.ddp.requeue import find_requeue_signal
 from byzflow_lightning.ddp.stalls import resume
 from byzflow_lightning.ddp.stalls.save_hooks import SaveHooks
 from byzflow_lightning.ddp.stalls.state_copy import Shared, StateCopy
@@ -38,6 +47,24 @@ def list_exception_checkpoints(trainer: Any) -> list[Any]:
 def skip_exception_checkpoints(trainer: Any) -> None:
     """Keep `OnExceptionCheckpoint` from overwriting its file for the present error."""
     _wrap_exception_checkpoints(trainer, do_nothing)
+
+
+def keep_saved_step(trainer: Any) -> None:
+    """Keep the file of `OnExceptionCheckpoint` through an evaluation. That would remove or overwrite it."""
+    if trainer.state.fn == "fit":
+        return
+    for callback in list_exception_checkpoints(trainer):
+        wrap_method(callback, "teardown", partial(_tear_down_after_fit, callback))
+    if not trainer.global_step:
+        skip_exception_checkpoints(trainer)
+
+
+def _tear_down_after_fit(callback: Any, teardown: Method, trainer: Any, *args: Any, **kwargs: Any) -> None:
+    unwrap_method(callback, "teardown")
+    if trainer.state.fn == "fit":  # the evaluation has ended with an error
+        teardown(trainer, *args, **kwargs)
+    else:
+        restore_attribute(callback, "on_exception")
 
 
 def _wrap_exception_checkpoints(trainer: Any, wrapper: Method) -> None:
@@ -78,6 +105,8 @@ class LastStep:
         self._point_count = 0
         self._is_accumulating = False
         self._remembered_step: int | None = None
+        self._repeated_step: int | None = None  # the last one of an epoch, which a restart makes again
+        self.epoch_generators: resume.Generators = {}  # at the start of the present epoch
         self._obstacle = "this run has made no step"  # why the last point is not remembered
         self._loader_states: list[Any] = []  # without a batch that Lightning has read ahead
         self._written_files: list[str] = []  # by the Trainer, in this run
@@ -85,11 +114,13 @@ class LastStep:
     # The points
 
     @contextmanager
-    def remember_points(self, loader_states: list[Any]) -> Iterator[None]:
-        """Remember the state after each step, validation and epoch within the block. A resumed run has states."""
+    def remember_points(self, resumed: resume.Resume | None) -> Iterator[None]:
+        """Remember the state after each step, validation and epoch, but none from an epoch's last batch to its end."""
         trainer, loop = self._trainer, self._trainer.fit_loop
         self.first_step = trainer.global_step
-        self._loader_states = deepcopy(loader_states)
+        if resumed is not None:
+            self._loader_states = deepcopy(resumed.loader_states)
+            self.epoch_generators = resumed.epoch_generators
         wrappers: list[tuple[Any, str, Method]] = [
             (loop.epoch_loop, "advance", self._run_batch),
             (loop.epoch_loop, "on_advance_end", self._run_validation),
@@ -98,11 +129,18 @@ class LastStep:
             (trainer, "save_checkpoint", self._note_file),
         ]
         with ExitStack() as stack:
+            if self.paths or find_requeue_signal(trainer) is not None:
+                begin_epoch = partial(self._begin_epoch, loop.epoch_loop.on_run_start)
+                stack.enter_context(replace_method(loop.epoch_loop, "on_run_start", begin_epoch))
             if self.paths and not self._is_sharded:
                 self._hooks = SaveHooks(trainer)
                 for owner, name, wrapper in wrappers:
                     stack.enter_context(replace_method(owner, name, partial(wrapper, getattr(owner, name))))
             yield
+
+    def _begin_epoch(self, start_loaders: Method, *args: Any) -> None:
+        self.epoch_generators = resume.gather_generators(self._trainer.strategy.root_device)
+        start_loaders(*args)
 
     def _run_batch(self, advance: Method, *args: Any) -> None:
         self._loader_states = []
@@ -147,6 +185,8 @@ class LastStep:
         names = {name.removeprefix(ROBUST) for name in find_monitored_names(trainer)}
         if monitored := names.intersection(epoch_metrics):  # a lost rank takes its part along
             self._obstacle = f"the monitored {min(monitored)!r} needs whole epochs, and this run has ended none"
+        elif resume.is_after_last_batch(trainer):
+            self._repeated_step = trainer.global_step
         else:
             self._remember(stage)
 
@@ -173,6 +213,7 @@ class LastStep:
             "number": self._point_count,
             "settings": Shared({key: checkpoint.pop(key) for key in HYPERPARAMETER_KEYS if key in checkpoint}),
             "checkpoint": checkpoint,
+            "epoch_generators": Shared(self.epoch_generators),
             "attributes": self._hooks.list_attributes(),
             "file_count": len(self._written_files),
         }
@@ -219,6 +260,7 @@ class LastStep:
             raise TimeoutError("this rank's copy of the state is incomplete")
         checkpoint: dict[str, Any] = state["checkpoint"] | state["settings"].value
         checkpoint[resume.KEY]["later_files"] = self._written_files[state["file_count"] :]
+        checkpoint[resume.KEY][resume.EPOCH_GENERATORS] = state["epoch_generators"].value
         with copy.use_own_stream():
             self._hooks.run(checkpoint, state["attributes"])
         return checkpoint
@@ -244,14 +286,15 @@ class LastStep:
     def prepare_joint_save(self, is_error: bool) -> None:
         """Let `OnExceptionCheckpoint` write the remembered state, now that all ranks leave the Trainer's loops.
 
-        After a signal, no step is given up for that. If the run has made none, an earlier file stays.
+        After a signal, only an epoch's last step is given up for that. If the run has no other, an earlier file stays.
         """
         step = self._trainer.global_step
         if self._is_sharded:
             return
-        if self._remembered_step == step or (is_error and self._remembered_step is not None):
+        is_repeated = step == self._repeated_step
+        if self._remembered_step is not None and (is_error or is_repeated or self._remembered_step == step):
             _wrap_exception_checkpoints(self._trainer, partial(self._save_jointly, self._copy))
-        elif self.first_step in (None, step) and self._trainer.ckpt_path is not None:
+        elif is_repeated or (self.first_step in (None, step) and self._trainer.ckpt_path is not None):
             skip_exception_checkpoints(self._trainer)
 
     def _save_jointly(self, copy: StateCopy, save: Callable[[], None]) -> None:

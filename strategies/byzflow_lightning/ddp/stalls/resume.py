@@ -1,4 +1,4 @@
-"""Continues a `fit` at the point that a checkpoint names, as if it had never stopped.
+"""Continues a `fit` at the point that a checkpoint names.
 
 Lightning guesses that point from its counters. It then skips a due validation, the checkpoint that depends on it, and
 the step of a plateau scheduler.
@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from functools import partial
+from logging import getLogger
 from typing import Any, Literal
 
 import numpy as np
@@ -20,12 +21,29 @@ import torch.distributed as dist
 
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.hooks import Method, do_nothing, replace_method
-from byzflow_lightning.ddp.loaders import has_exact_length
+from byzflow_lightning.ddp.loader_states import forget_stream_states, is_stateful, is_stream, use_up_state
 from byzflow_lightning.reducer.gathers import gather_on_host
 
+log = getLogger("byzflow_lightning")
 KEY = "byzflow_resume"
+EPOCH_GENERATORS = "epoch_generators"
+USE_STATE = "use a loader with a state_dict, such as torchdata's StatefulDataLoader"
+READ_AGAIN = (
+    "the restart reads the epoch again, and drops its %d trained batches. A loader that shuffles with a private "
+    f"generator now has another order, and so skips and repeats samples: in that case, {USE_STATE}"
+)
+BEGIN_AGAIN = (
+    "the restart cannot find its place in a stream after %d batches. Each loader without a state begins again, and may "
+    f"skip or repeat samples. Next: {USE_STATE}"
+)
 # What the Trainer has done last: a step of the optimizer, also the validation that may follow it, or a whole epoch.
 Stage = Literal["stepped", "validated", "epoch ended"]
+Generators = dict[str, torch.Tensor]
+
+
+def is_after_last_batch(trainer: Any) -> bool:
+    """Return whether the epoch has no further batch. Its last hooks may need what a step has left in the module."""
+    return bool(trainer.is_last_batch or trainer.global_step == trainer.max_steps or trainer.fit_loop.epoch_loop.done)
 
 
 def describe_point(trainer: Any, stage: Stage) -> dict[str, Any]:
@@ -44,20 +62,28 @@ def describe_point(trainer: Any, stage: Stage) -> dict[str, Any]:
     }
 
 
+def gather_generators(device: torch.device) -> Generators:
+    """Return the states of the host's generators, (ranks, k), by which loaders shuffle. Every rank must call this."""
+    world: Any = dist.group.WORLD
+    states = _read_generators(torch.device("cpu"))
+    return {name: gather_on_host(state, world, device) for name, state in states.items()}
+
+
 @contextmanager
-def name_point_in_checkpoints(trainer: Any, stage: Stage) -> Iterator[None]:
+def name_point_in_checkpoints(trainer: Any, stage: Stage, epoch_generators: Generators) -> Iterator[None]:
     """Let the checkpoints within this block tell where the Trainer is."""
     connector = internals.get_checkpoint_connector(trainer)
     dump = connector.dump_checkpoint
 
     def dump_with_point(*args: Any, **kwargs: Any) -> Any:
-        return dump(*args, **kwargs) | {KEY: describe_point(trainer, stage)}
+        point = describe_point(trainer, stage) | {EPOCH_GENERATORS: epoch_generators}
+        return dump(*args, **kwargs) | {KEY: point}
 
     with replace_method(connector, "dump_checkpoint", dump_with_point):
         yield
 
 
-def _read_generators(device: torch.device) -> dict[str, torch.Tensor]:
+def _read_generators(device: torch.device) -> Generators:
     _, numpy_keys, numpy_position, *_ = np.random.get_state()
     states = {
         "cpu": torch.get_rng_state(),
@@ -96,6 +122,8 @@ class Resume:
         self._trainer = trainer
         self._point = checkpoint[KEY]
         self.loader_states = checkpoint["loops"]["fit_loop"]["state_dict"].get("combined_loader", [])
+        self.epoch_generators: Generators = self._point.get(EPOCH_GENERATORS, {})
+        self._callback_states = checkpoint.get("callbacks", {})
         self._note_progress = note_progress
 
     def run(self, run_fit_loop: Method) -> None:
@@ -112,6 +140,7 @@ class Resume:
         generators = _find_common_generators(trainer.strategy.root_device)  # else each rank keeps its own seed
         self._position_loaders(has_batches=is_within_epoch and not loop.epoch_loop.done)
         self._restore_point(generators)
+        self._restore_best_checkpoints()
         with ExitStack() as stack:
             for callback in trainer.checkpoint_callbacks:
                 if hasattr(callback, "file_exists"):
@@ -119,6 +148,7 @@ class Resume:
                     stack.enter_context(replace_method(callback, "file_exists", is_taken))
             if is_within_epoch:
                 self._finish_epoch()
+            forget_stream_states(internals.list_train_loaders(trainer))
             if loop.skip:
                 loop.on_run_end()
             else:
@@ -150,23 +180,41 @@ class Resume:
                 tensor.detach().copy_(values)
 
     def _position_loaders(self, has_batches: bool) -> None:
-        """Continue after the last trained batch. Only a stateful loader, or one of torch's with a length, can."""
+        """Continue after the last trained batch."""
         trainer = self._trainer
-        fetcher = internals.get_train_fetcher(trainer)
-        internals.load_loader_states(trainer, self.loader_states)
+        loaders = internals.list_train_loaders(trainer)
         if not has_batches:
-            if self.loader_states:
-                iter(fetcher.combined_loader)  # a loader applies its state to its next iterator, which would be empty
+            for loader, state in zip(filter(is_stateful, loaders), self.loader_states, strict=False):
+                use_up_state(loader, state)
             return
-        iter(fetcher)
+        fetcher = internals.get_train_fetcher(trainer)
         trained = trainer.fit_loop.epoch_loop.batch_progress.current.completed
-        is_repeatable = all(map(has_exact_length, internals.list_train_loaders(trainer)))
-        if is_repeatable and internals.get_prefetched_batches(trainer) is not None:
+        if len(self.loader_states) == len(loaders):
+            self._begin_epoch(self.loader_states)
+        elif any(map(is_stream, loaders)):
+            self._log_once(BEGIN_AGAIN, trained)
+            self._begin_epoch(self.loader_states)
+        else:  # combined loaders are read together, so a state of one of them is of no use
+            self._log_once(READ_AGAIN, trained)
+            self._begin_epoch([])
             for _ in range(trained):
-                next(fetcher, None)
+                next(fetcher.iterator, None)
                 self._note_progress()
-        else:
-            fetcher.fetched += trained
+        fetcher.fetched += trained
+
+    def _log_once(self, message: str, *values: Any) -> None:
+        if self._trainer.is_global_zero:
+            log.warning(message, *values)
+
+    def _begin_epoch(self, loader_states: list[Any]) -> None:
+        """Start the loaders with the generators that this rank had at the epoch's start."""
+        trainer = self._trainer
+        for name, states in self.epoch_generators.items():
+            if len(states) == trainer.world_size:
+                _set_generator(name, states[trainer.global_rank].clone(), trainer.strategy.root_device)
+        internals.load_loader_states(trainer, loader_states)
+        if loader_states or trainer.current_epoch > 0:  # Lightning starts the first epoch when it sets up the data
+            iter(internals.get_train_fetcher(trainer))
 
     def _restore_point(self, generators: list[str]) -> None:
         trainer, point = self._trainer, self._point
@@ -180,6 +228,15 @@ class Resume:
         for name in generators:
             if name in point["generators"]:
                 _set_generator(name, point["generators"][name], trainer.strategy.root_device)
+
+    def _restore_best_checkpoints(self) -> None:
+        """Keep the scores of the files that exist. Lightning drops all in a new folder, such as `version_1`."""
+        for callback in self._trainer.checkpoint_callbacks:
+            state = self._callback_states.get(callback.state_key, {})
+            if "best_k_models" in state:
+                scores = state["best_k_models"].items()
+                kept = {path: score for path, score in scores if callback.file_exists(path, self._trainer)}
+                callback.load_state_dict(state | {"dirpath": callback.dirpath, "best_k_models": kept})
 
     def _is_name_taken(self, file_exists: Method, path: str, *args: Any) -> bool:
         """Let a checkpoint that is written for the second time replace its file, and not become another version."""

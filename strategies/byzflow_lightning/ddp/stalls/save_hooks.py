@@ -15,6 +15,7 @@ from torch import Tensor
 
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.hooks import do_nothing, replace_method
+from byzflow_lightning.ddp.loader_states import is_stateful
 from byzflow_lightning.ddp.stalls.state_copy import CONSTANT_TYPES, Shared
 
 HOOK = "on_save_checkpoint"
@@ -46,7 +47,7 @@ class SaveHooks:
                 values[name] = value
             elif type(value) in (list, dict, set):
                 values[name] = Shared(copy(value))  # a list may have an entry for each batch
-            elif value is not self._trainer.lightning_module and _is_stateful(value):
+            elif value is not self._trainer.lightning_module and is_stateful(value):
                 states[name] = value.state_dict()
         return values, states
 
@@ -65,7 +66,3 @@ class SaveHooks:
             arguments = () if owner is module else (self._trainer, module)
             hook = function or partial(getattr(type(owner), HOOK), stand_in)
             hook(*arguments, checkpoint)
-
-
-def _is_stateful(value: Any) -> bool:
-    return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")

@@ -50,14 +50,15 @@ class StateCopy:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._module = None if device.type == "cpu" else torch.get_device_module(device)
-        self._is_on_device: bool | None = None  # until a step has shown how much memory the training needs
+        self._is_on_device = self._module is None  # on a GPU, not until a step has shown how much memory it needs
+        self._placed_bytes = 0  # the size of the state for which that was decided
         self._targets: dict[Place, Tensor] = {}
         self._versions: tuple[_Version, ...] = ()
 
     def renew(self, state: Any, has_trained: bool) -> None:
         """Copy a state. The host does not wait for the device."""
-        if self._is_on_device is None and has_trained:
-            self._is_on_device = self._fits_on_device(state)
+        if has_trained:
+            self._place_copy(state)
         targets: dict[Place, Tensor] = {}
         sources: list[Tensor] = []
 
@@ -114,14 +115,20 @@ class StateCopy:
         event.record(self._module.current_stream(self._device))
         return event
 
-    def _fits_on_device(self, state: Any) -> bool:
-        """Return whether the memory that torch has not reserved for the step holds a copy."""
+    def _place_copy(self, state: Any) -> None:
+        """Choose the device if the memory that torch has not reserved for the step holds a copy, and else the host.
+
+        A state may grow: an optimizer has no moments while a loss scale skips its steps, or a layer is frozen.
+        """
         if self._module is None:
-            return True
-        sizes = []
-        _copy_nested(state, lambda _, tensor: sizes.append(tensor.nbytes))
+            return
+        size = _count_bytes(state)
+        if size <= self._placed_bytes:
+            return
+        self._placed_bytes = size
         free_bytes, _ = self._module.mem_get_info(self._device)
-        return bool(sum(sizes) <= MAX_SHARE_OF_FREE_MEMORY * free_bytes)
+        own_bytes = sum(target.nbytes for target in self._targets.values() if target.device == self._device)
+        self._is_on_device = size <= MAX_SHARE_OF_FREE_MEMORY * (free_bytes + own_bytes)
 
     def _find_target(self, place: Place, tensor: Tensor) -> Tensor:
         device = self._device if self._is_on_device else torch.device("cpu")
@@ -130,6 +137,15 @@ class StateCopy:
             return target
         target = torch.empty_like(tensor, device=device)
         return target if device == self._device else target.pin_memory()  # else a copy makes the host wait
+
+
+def _count_bytes(state: Any) -> int:
+    """Return the size of the tensors of a nested state that are not on the host."""
+    if isinstance(state, Tensor):
+        return 0 if state.is_cpu else state.numel() * state.itemsize
+    if isinstance(state, dict):
+        return sum(map(_count_bytes, state.values()))
+    return sum(map(_count_bytes, state)) if type(state) in (list, tuple) else 0
 
 
 def _is_complete(event: Any) -> bool:

@@ -83,6 +83,10 @@ class StallWatch:
         self._wrap_trainer()
         self._thread = start_thread(self.judge.run)
 
+    @property
+    def epoch_generators(self) -> resume.Generators:
+        return self._last_step.epoch_generators
+
     def time_waits(self, owner: Any, name: str) -> None:
         """Let the time in a method count as a wait for other ranks."""
         self._time_inner_method(owner, name, WAIT)
@@ -180,7 +184,7 @@ class StallWatch:
         self._resume = None
         try:
             with (
-                self._last_step.remember_points([] if resumed is None else resumed.loader_states),
+                self._last_step.remember_points(resumed),
                 nullcontext() if resumed is None else replace_method(loop, "run", partial(resumed.run, loop.run)),
             ):
                 result = run_stage()
