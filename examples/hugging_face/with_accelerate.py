@@ -1,6 +1,13 @@
-"""Train with Accelerate, while one of four ranks computes garbage: torchrun --nproc-per-node=4 with_accelerate.py"""
+"""Train with Accelerate, while one of four ranks computes garbage.
+
+torchrun --nproc-per-node=4 with_accelerate.py [FOLDER]
+
+With a folder, the run resumes from the checkpoint in it, and saves one at its end.
+"""
 
 import os
+import statistics
+import sys
 from itertools import islice
 
 import torch
@@ -8,11 +15,12 @@ from accelerate import Accelerator
 from task import Text, model, spoil
 from torch.utils.data import DataLoader
 
+import byzflow
 from byzflow_lightning import RankWatch, RobustReducer
 
 
-def main(steps: int = 100, fault: str = "garbage") -> tuple[float, str]:
-    """Train, and return the mean loss of the last ten steps, and the record's summary."""
+def main(steps: int = 100, fault: str = "garbage", folder: str | None = None) -> tuple[float, str]:
+    """Train for so many further steps, and return the mean loss of the last ten steps, and the verdict."""
     accelerator, net = Accelerator(), model()
     if os.environ["RANK"] == "3":
         spoil(net, fault)
@@ -22,18 +30,25 @@ def main(steps: int = 100, fault: str = "garbage") -> tuple[float, str]:
     reducer.attach(net)
     watch = RankWatch(every=1)
     watch.attach(net)
+    accelerator.register_for_checkpointing(reducer, watch)  # else a resume forgets who is excluded, and why
+    if folder and os.path.isdir(folder):
+        accelerator.load_state(folder)
     losses = []
-    for batch in islice(loader, steps):
+    for batch in islice(accelerator.skip_first_batches(loader, reducer.fault_log.step), steps):
         optimizer.zero_grad()
         loss = net(**batch).loss
         accelerator.backward(loss)
         accelerator.clip_grad_norm_(net.parameters(), 1.0)
         optimizer.step()
         losses.append(loss.item())
-    loss, told = sum(losses[-10:]) / 10, reducer.record.line(f=1)
-    accelerator.print(f"loss {loss:.2f}; {told}; suspects: {watch.suspects()}")
-    return loss, told
+    if folder:
+        reducer.compare_replicas()
+        accelerator.save_state(folder)
+    loss = statistics.fmean(losses[-10:])
+    verdict = str(byzflow.make_verdict(reducer)) if accelerator.is_main_process else ""
+    accelerator.print(f"loss {loss:.2f}; RankWatch suspects {watch.suspects()}\n{verdict}")
+    return loss, verdict
 
 
 if __name__ == "__main__":
-    main()
+    main(folder=sys.argv[1] if sys.argv[1:] else None)

@@ -10,12 +10,14 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "hugging_face"))
 import torch
+import torch.distributed as dist
 import with_accelerate
 import with_trainer
 from accelerate import Accelerator
 
 from byzflow_lightning import RobustReducer
-from tests.lightning.rank_training import get_rank
+from tests.lightning.ddp_scenarios import capture_log_lines
+from tests.lightning.rank_training import get_rank, make_shared_folder
 
 STEPS = 40
 
@@ -45,6 +47,12 @@ def main(arguments: list[str]) -> None:
         name: {fault: module.main(STEPS, fault) for fault in ("none", "NaN", "garbage")}
         for name, module in {"Accelerate": with_accelerate, "Trainer": with_trainer}.items()
     }
+    for name, module, steps in (("Accelerate", with_accelerate, 5), ("Trainer", with_trainer, STEPS + 5)):
+        folder = f"{make_shared_folder()}/run"
+        module.main(STEPS, "garbage", folder)
+        dist.barrier()
+        with capture_log_lines() as lines:
+            reports[name]["resumed"] = [module.main(steps, "garbage", folder)[1], lines]
     reports["twins"] = [train_with_accelerate(robust).tolist() for robust in (False, True)]
     if get_rank() == 0:
         Path(arguments[0]).write_text(json.dumps(reports, indent=1))

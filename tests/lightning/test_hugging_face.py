@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from pathlib import Path
 
@@ -27,8 +28,11 @@ def test_a_broken_rank_costs_less_than_two_percent_and_is_named(
     plain, robust = torch.tensor(results.pop("twins"))
     torch.testing.assert_close(robust, plain[0].expand(4, -1))  # one model, and that of plain Accelerate
     for name, runs in results.items():
-        healthy_loss, summary = runs["none"]
-        assert summary == "", name
-        for fault, line in {"NaN": "rank 3 was rejected in 40 of 40", "garbage": "rank 3 had weight 0 in"}.items():
+        healthy_loss, verdict = runs["none"]
+        assert "none of 4 ranks stood out" in verdict, name
+        for fault in ("NaN", "garbage"):
             assert runs[fault][0] < 1.02 * healthy_loss, (name, fault)
-            assert runs[fault][1].startswith(line), (name, fault)
+            assert re.findall(r"suspect: rank (\d)", runs[fault][1]) == ["3"], (name, fault)
+        verdict, log_lines = runs["resumed"]  # within the first epoch
+        assert verdict.startswith("Verdict of steps 0 to 44: 1 of 4 ranks"), name
+        assert any(re.match(r"step 40: rank 3 .*excluded", line) for line in log_lines), (name, log_lines)

@@ -124,6 +124,8 @@ def _split_sampler(loader: Any) -> tuple[Any, int]:
     if not iterates_as(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return None, 0
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    while identify_class(type(sampler)) == ("accelerate", "SkipBatchSampler"):  # of a resume within an epoch
+        sampler = sampler.batch_sampler
     if iterates_as(sampler, BatchSampler):
         return sampler.sampler, int(sampler.batch_size)
     return sampler, int(getattr(sampler, "batch_size", None) or 1)
