@@ -51,7 +51,7 @@ if __name__ == "__main__":
     pl.seed_everything(0)
     features = torch.randn(1200, 8)
     training, validation = random_split(TensorDataset(features, (features[:, 0] > 0).long()), [960, 240])
-    best = ModelCheckpoint("checkpoints", monitor="val_loss")  # OnExceptionCheckpoint switches the default one off
+    best = ModelCheckpoint("checkpoints", monitor="robust/val_loss")  # OnExceptionCheckpoint disables the default
     devices = int(os.environ.get("LOCAL_WORLD_SIZE", "3"))
     trainer = pl.Trainer(
         accelerator="cpu",

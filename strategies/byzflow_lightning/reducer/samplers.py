@@ -10,7 +10,7 @@ import pickle
 import random
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
 from copy import deepcopy
 from functools import partial
 from typing import Any
@@ -96,17 +96,6 @@ def find_distributed_sampler(loader: Any) -> Any:
     return sampler if _is_this_rank(sampler.rank, sampler.num_replicas) else None
 
 
-def read_shard(loader: Any, rank: int) -> Iterator[Any]:
-    """Return the batches that a loader with a DistributedSampler has on another rank."""
-    own = find_distributed_sampler(loader)
-    is_batched = loader.batch_sampler is not None
-    copies = {id(loader.dataset): loader.dataset}
-    indices = deepcopy(loader.batch_sampler if is_batched else loader.sampler, copies)
-    copies[id(own)].rank = rank
-    options = {"batch_sampler": indices} if is_batched else {"sampler": indices, "batch_size": None}
-    return _start_loader(loader, loader.num_workers, loader.worker_init_fn, loader.collate_fn, **options)
-
-
 def iterates_as(instance: object, base: type) -> bool:
     """Return whether an object iterates as this class does. A subclass with its own `__iter__` may sort or shard."""
     if not isinstance(instance, base):
@@ -156,7 +145,12 @@ def _hash_samples(loader: Any) -> list[int]:
         _seed_generators()
         start_worker = partial(_start_seeded_worker, loader.worker_init_fn)
         indices = _choose_indices(loader)
-        (checksums,) = _start_loader(loader, min(1, loader.num_workers), start_worker, _hash_fields, [indices])
+        options: dict[str, Any] = {"batch_sampler": [indices], "worker_init_fn": start_worker}
+        if loader.num_workers:
+            options |= {"multiprocessing_context": loader.multiprocessing_context, "timeout": loader.timeout}
+        (checksums,) = DataLoader(
+            loader.dataset, num_workers=min(1, loader.num_workers), collate_fn=_hash_fields, **options
+        )
     return list(checksums)
 
 
@@ -177,16 +171,6 @@ def _choose_indices(loader: Any) -> list[Any]:
         indices.reset()
     places = np.linspace(0, len(indices) - 1, min(COMPARED_SAMPLES, len(indices)), dtype=int)
     return [indices[place] for place in places.tolist()]
-
-
-def _start_loader(
-    loader: Any, workers: int, start_worker: Any, collate: Any, batch_sampler: Any = None, **options: Any
-) -> Iterator[Any]:
-    """Read the dataset of a loader with other settings. The loader and its workers stay as they are."""
-    if workers:
-        options |= {"multiprocessing_context": loader.multiprocessing_context, "timeout": loader.timeout}
-    options |= {"batch_sampler": batch_sampler, "num_workers": workers, "worker_init_fn": start_worker}
-    return iter(DataLoader(loader.dataset, collate_fn=collate, **options))
 
 
 def _start_seeded_worker(start_worker: Callable[[int], None] | None, worker: int) -> None:
