@@ -169,14 +169,22 @@ def load_without_fallback(checkpoint: Path) -> dict[str, Any]:
         raise CheckpointError(f"{error}; an earlier one would count too little epsilon: restore this file") from None
 
 
-def check_same_settings(file: Path, stored: Mapping[str, str], settings: Mapping[str, str], rounds_key: str) -> None:
-    """Raise FederationError if the finished run in this checkpoint had other values of the settings that both name."""
+def list_changed_settings(stored: Mapping[str, str], settings: Mapping[str, str]) -> dict[str, str]:
+    """Return the change of each setting that both name, as a text."""
     changed = [key for key in settings if stored.get(key, settings[key]) != settings[key]]
-    if changed:
-        changes = "; ".join(f"{key} was {stored[key]:.80}, and is {settings[key]:.80}" for key in changed)
+    return {key: f"{key} was {stored[key]:.80}, and is {settings[key]:.80}" for key in changed}
+
+
+def check_same_settings(file: Path, stored: Mapping[str, str], settings: Mapping[str, str], rounds_key: str) -> None:
+    """Raise FederationError if the finished run in this checkpoint had other settings.
+
+    Without a `rounds_key`, more rounds would not make it train on.
+    """
+    if changes := list_changed_settings(stored, settings):
+        advice = f", or raise {rounds_key} to train on" if rounds_key else ""
         raise FederationError(
-            f"{file.parent} holds a finished run with other settings ({changes}): use another folder, or raise "
-            f"{rounds_key} to train on"
+            f"{file.parent} holds a finished run with other settings ({'; '.join(changes.values())}): use another "
+            f"folder{advice}"
         )
 
 

@@ -6,9 +6,11 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from byzflow.aggregation.state import hash_tensors
-from byzflow.config.config import OUTPUT_KEYS, Config, flatten_keys, is_data_path
+from byzflow.config.config import OUTPUT_KEYS, Config, is_data_path
 from byzflow.config.data import Pair
+from byzflow.federation.runtime.checkpoint import TOPOLOGY
 from byzflow.learning.datasets import Split
+from byzflow.topology.topology import fingerprint_graph_spec
 
 SECTIONS = ("federation", "clusters", "nodes", "data", "model", "training", "aggregation", "attack")
 # These say where and how fast a run trains.
@@ -21,14 +23,24 @@ SPLIT_ARRAYS = ("train_x", "train_y", "test_x", "test_y", "groups", "test_groups
 DIGEST_LENGTH = 16
 
 
-def describe_settings(config: Config) -> dict[str, str]:
+def describe_settings(config: Config, graph: str) -> dict[str, str]:
     """Return the keys that decide a run's model, as texts. A file counts by its name, since its folder may move."""
-    settings = {}
-    for key, value in flatten_keys(config.as_dict()):
-        is_local = ".".join(key.split(".")[:2]) in LOCAL_KEYS
-        if key.partition(".")[0] in SECTIONS and not is_local:
-            settings[key] = repr(Path(value).name if isinstance(value, str) else value)
+    tables = config.as_dict()
+    settings = {TOPOLOGY: fingerprint_graph_spec(graph)}
+    for section in SECTIONS:
+        for name, value in tables[section].items():
+            if f"{section}.{name}" not in LOCAL_KEYS:
+                settings[f"{section}.{name}"] = _describe_value(value)
+    settings["model.keep"] = repr(config.model.keep)
+    if config.model.keep == "best":
+        settings |= {f"metrics.{name}": repr(tables["metrics"][name]) for name in ("score", "every", "sites")}
     return settings
+
+
+def _describe_value(value: object) -> str:
+    if isinstance(value, dict):
+        return repr(dict(sorted(value.items())))
+    return repr(Path(value).name if isinstance(value, str) else value)
 
 
 def compute_data_digest(config: Config, split: Split, holdouts: Mapping[str, Pair]) -> str:

@@ -9,17 +9,20 @@ There are three ways to form them:
 
 from __future__ import annotations
 
+import json
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import combinations, pairwise
+from itertools import chain, combinations, pairwise
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from byzflow.aggregation.participation import resolve_aggregator
+from byzflow.aggregation.state import ByNode
 from byzflow.common.numerics import is_finite
-from byzflow.errors import SpecError
+from byzflow.errors import FederationError, SpecError
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import NodeContext
 from byzflow.peers.network.messages import Heard, NodeId
@@ -221,7 +224,27 @@ class Grouping:
         self._trainers = frozenset(trainers)
         members = plan.initial(nodes)
         self.groups = Groups(members, tuple(map(self._find_first_trainer, members)), plan.period)
+        self._first_members = members
         self._sent: dict[NodeId, Any] = {}
+        self.head_aggregators = defaultdict[NodeId, NodeAggregator](self.make_head_aggregator)
+
+    def state(self) -> dict[str, Any]:
+        """Return the entry of a checkpoint."""
+        groups = {"first": self._first_members, "members": self.groups.members, "heads": self.groups.heads}
+        memory = ByNode({node: aggregator.state for node, aggregator in self.head_aggregators.items()})
+        return {"groups": json.dumps(groups), "between": self.plan.between, "memory": memory}
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        """Continue from a result of `state`. Raises FederationError if the same nodes began in other groups."""
+        groups = json.loads(state["groups"])
+        first = tuple(map(tuple, groups["first"]))
+        has_same_nodes = set(chain(*first)) == set(chain(*self._first_members))
+        if has_same_nodes and first != self._first_members:
+            raise FederationError(f"the checkpoint began with the clusters {first}: pass these, or use another folder")
+        self.groups = Groups(tuple(map(tuple, groups["members"])), tuple(groups["heads"]), self.plan.period)
+        if state["between"] == self.plan.between:  # another aggregator has other memory
+            for node, memory in state["memory"].items():
+                self.head_aggregators[node].state = memory
 
     def make_head_aggregator(self) -> NodeAggregator:
         operator = resolve_aggregator(self.plan.between, own=True)

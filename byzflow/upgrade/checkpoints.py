@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping
+import secrets
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from byzflow.aggregation.state import SEPARATOR, ByNode
+from byzflow.errors import ModelError
 from byzflow.upgrade.rules import upgrade_state
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from torch import Tensor
 
+    from byzflow.records.record import RoundRecord
     from byzflow.verdicts.files import RunFile
     from byzflow.verdicts.suspect_history import SuspectHistory
 
@@ -66,6 +71,48 @@ def _upgrade_format(saved: Mapping[str, Any]) -> Mapping[str, Any]:
         "memory": ByNode({node: _upgrade_memory(entry) for node, entry in _decode_node_keys(saved["memory"]).items()}),
         "history": json.dumps([[entry[column] for column in columns] for entry in history]),
     }
+
+
+def select_given_settings(settings: Mapping[str, str]) -> dict[str, str]:
+    """Return a checkpoint's settings without a `data.person` that was inferred, as it could be up to 0.16."""
+    return {key: value for key, value in settings.items() if (key, value) != ("data.person", "None")}
+
+
+def read_writer_state(
+    saved: Mapping[str, Any], model_file: Path, history: Sequence[RoundRecord], warn: Callable[[str], None]
+) -> dict[str, Any]:
+    """Return the state of a `ModelWriter`. Up to 0.16, only the model's file held the best round.
+
+    That file counts unless the checkpoint's metadata or its report of that round show that it is another run's.
+    """
+    from byzflow.learning.trained_model import read_model_file
+
+    state: dict[str, Any] = {"run_id": "true", "choice": "{}", "best_arrays": {}}  # each draft had this id
+    try:
+        arrays, metadata = read_model_file(model_file)
+        best = json.loads(metadata["best"])
+        is_reached = best["rounds"] <= saved["rounds"]
+        is_own = saved.get("metadata", {}).items() <= metadata.items() and not _contradicts_reports(best, history)
+    except (ModelError, LookupError, ValueError, TypeError):
+        return state
+    if not is_own:
+        warn(f"{model_file} holds the best round of another run, so only the rounds from now on compete")
+        return state | {"run_id": secrets.token_hex(8)}
+    if not is_reached:  # the run repeats that round
+        return state
+    choice = {"best": best, "cannot_compare": bool(saved.get("outdated_model"))}
+    return state | {"choice": json.dumps(choice), "best_arrays": arrays}
+
+
+def _contradicts_reports(best: Mapping[str, Any], history: Sequence[RoundRecord]) -> bool:
+    name = best["metric"]
+    for report in history:
+        if report.round + 1 != best["rounds"]:
+            continue
+        if best["sites"]:
+            return any(report.sites.get(node, {}).get(name, value) != value for node, value in best["sites"])
+        return bool(report.metrics.get(name, best["value"]) != best["value"])
+    return False
 
 
 def read_exchange(saved: Mapping[str, Any]) -> str:

@@ -175,17 +175,34 @@ def test_a_best_round_that_the_disk_refused_is_written_later(writer_harness):
     assert (writer_harness.save_and_read_round(), len(writer_harness.warnings)) == (3, 1)
 
 
-def test_a_restart_after_a_full_disk_does_not_hand_out_the_old_round(writer_harness):
+def test_a_restart_after_a_full_disk_hands_out_the_best_round(writer_harness):
     writer_harness.add_rounds(0.4)
     writer_harness.is_full = True
-    writer_harness.add_rounds(0.9)
-    was_outdated, writer_harness.writer, writer_harness.is_full = (
-        writer_harness.writer.is_outdated,
-        writer_harness.make_writer(),
-        False,
-    )
-    writer_harness.writer.resume(was_outdated)
+    writer_harness.add_rounds(0.9, 0.5)
+    state = writer_harness.writer.state()
+    writer_harness.writer, writer_harness.is_full = writer_harness.make_writer(), False
+    writer_harness.writer.load_state(state)
     assert writer_harness.save_and_read_round() == 2
+
+
+def test_the_model_file_holds_no_score_of_a_site(writer_harness):
+    writer_harness.add_rounds(0.4321, sites=["north", "south", "west"])
+    draft = writer_harness.file.read_bytes()
+    writer_harness.save_and_read_round()
+    for content in (draft, writer_harness.file.read_bytes()):
+        assert not re.search(rb"north|0\.4321", content)
+
+
+def test_a_resumed_run_keeps_the_unfinished_model_of_another_run(writer_harness):
+    writer_harness.add_rounds(0.4)
+    state = writer_harness.writer.state()
+    writer_harness.writer = writer_harness.make_writer()
+    writer_harness.add_rounds(0.9)
+    other = writer_harness.file.read_bytes()
+    writer_harness.writer = writer_harness.make_writer()
+    writer_harness.writer.load_state(state)
+    assert writer_harness.save_and_read_round() == 1
+    assert other in {file.read_bytes() for file in writer_harness.file.parent.glob("*-earlier*")}
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,6 @@ from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S, Follow
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.rounds.node_context import call_node, has_method
 from byzflow.federation.rounds.schedule import RoundBarrier
-from byzflow.federation.runtime.checkpoint import check_finished_run
 from byzflow.federation.setup import make_aggregator
 from byzflow.peers.catch_up import find_run_progress
 from byzflow.peers.links import NEVER_CONNECTED
@@ -47,14 +46,13 @@ class BasePeer(Follower):
 
     def _load_checkpoint(self) -> Any:
         """Restore the aggregator's memory, and return the node's state; None without one."""
-        saved = self._saver.load("peer")
+        saved = self._saver.load("peer", self.deployment.total)
         if saved is None:
             return None
         file = self._checkpoint.file
         with as_checkpoint_error(file):
             if saved["peer"] != self.id:
                 raise FederationError(f"{file} belongs to node {saved['peer']}, not {self.id}: use another folder")
-            check_finished_run(self._checkpoint, self.deployment.total)
             self._aggregator.state = self._saver.restore_memory(saved["memory"])
             return saved["state"]
 

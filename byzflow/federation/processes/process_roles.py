@@ -35,8 +35,6 @@ from byzflow.federation.round_report import RoundReport, record_kept_round
 from byzflow.federation.rounds.aggregation import SOLVER_STATE, has_solver_converged
 from byzflow.federation.rounds.node_context import NodeContext, Participant
 from byzflow.federation.rounds.schedule import RoundBarrier
-from byzflow.federation.runtime.checkpoint import check_finished_run
-from byzflow.federation.runtime.probe_rounds import ProbeRounds
 from byzflow.federation.runtime.saved_run import describe_checkpoint
 from byzflow.federation.setup import make_aggregator
 from byzflow.federation.site_metrics import SAMPLES, SiteInbox
@@ -94,8 +92,7 @@ class Server(NodeProcess):
         if self._set_aside:  # the others alone can be suspect
             self.aggregator.receiver.members = self.common.contributors - self._set_aside
         self._going_back = GoingBack(deployment, self._saver)
-        self._probes = ProbeRounds()
-        self._lacks_evaluation = False
+        self._lacks_evaluation = False  # whether the newest checkpoint came before the report of its round
         self.done = self.next = self._resume_from_checkpoint()
         """The next round, which begins with the current model."""
         if has_solver_converged(self.aggregator.state):
@@ -192,12 +189,13 @@ class Server(NodeProcess):
             await self._writer.begin(self.history)
             self._writer.buffers = list_buffers(self.model.model.module)
         if self._lacks_evaluation and self.deployment.should_evaluate(self.next):
-            self.history[-1] = replace(self.history[-1], metrics=select_finite_metrics(await self._evaluate()))
+            report = replace(self.history[-1], metrics=select_finite_metrics(await self._evaluate()))
+            self.history[-1] = self._saver.probes.correct_report(report, self._memory.get(SOLVER_STATE, {}))
             if self._writer is not None and self.history[-1].metrics:
                 await self._writer.add_round(self.history[-1], True, self._memory.get(SOLVER_STATE))
 
     def _complete_report(self, report: RoundReport) -> RoundReport:
-        report = self._probes.correct_report(report, self._memory.get(SOLVER_STATE, {}))
+        report = self._saver.probes.correct_report(report, self._memory.get(SOLVER_STATE, {}))
         report = self._going_back.complete_report(report)
         self._going_back.record_report(report)
         return report
@@ -241,24 +239,30 @@ class Server(NodeProcess):
             await self._writer.add_round(self.history[-1], is_evaluated, self._memory.get(SOLVER_STATE))
             if self.next < self.deployment.total and self.deployment.checkpoint.due(self.next) is not None:
                 await self._writer.save_or_warn(self.next)
+            if self._writer.has_best_round and is_evaluated and self._saver.rounds == self.next:
+                await self._complete_checkpoint()
         for by_round in (self._digests, self._own_digests):
             for round in [old for old in by_round if old < number - MAX_ROUNDS_AHEAD]:
                 del by_round[round]
 
+    async def _complete_checkpoint(self) -> None:
+        """Save the rounds that are done with their reports. A later server could not ask the sites for these again."""
+        if self._saver.rounds < self.next or self._lacks_evaluation:
+            with self._saver.failure.catch(CheckpointError):
+                await self._save_checkpoint(self.next, self.model.state(), self._memory)
+
     async def _finish_run(self, program: asyncio.Task[None] | None) -> None:
-        """Tell all workers to stop after the last step, and wait until they leave. Before that step, save the run."""
+        """Tell all workers to stop after the last step, and wait until they leave. Save the run first."""
         await self.barrier.stop()
         if program is not None:
             self.network.mailbox(SERVER).stop()
             await asyncio.gather(program, return_exceptions=True)
+        is_unsaved = self._saver.folder is not None and self._saver.rounds < self.next
+        if program is not None:
+            await self._complete_checkpoint()
         if self.next < self.deployment.total:
-            if self.deployment.checkpoint.file is not None and self._saver.rounds < self.next:
-                try:
-                    await self._save_checkpoint(self.next, self.model.state(), self._memory)
-                    if self._writer is not None:
-                        await self._writer.save(self.next)
-                except CheckpointError as error:
-                    self.warn(str(error))
+            if is_unsaved and self._writer is not None:
+                await self._writer.save_or_warn(self.next)
             return
         self._over = True
         self.network.post(self.network.linked, "stop", None, self.next)
@@ -423,6 +427,7 @@ class Server(NodeProcess):
         notes = self._going_back.make_notes(rounds_done, aggregator_state, self.aggregator.last_weights)
         content = {"server": state, "memory": aggregator_state, IS_RUNNING: running is not None}
         await self._saver.save(rounds_done, content | notes, running)
+        self._lacks_evaluation = running is not None
 
     def leave(self) -> float:
         """End after the running round."""
@@ -432,10 +437,9 @@ class Server(NodeProcess):
 
     def _resume_from_checkpoint(self) -> int:
         """Load the checkpoint, and return its next round, or 0. Raises FederationError if it is of another run."""
-        saved = self._saver.load("server")
+        saved = self._saver.load("server", self.deployment.total)
         if saved is None:
             return 0
-        check_finished_run(self.deployment.checkpoint, self.deployment.total)
         file = self.deployment.checkpoint.file
         with memory.as_checkpoint_error(file):
             self.model.load_state(saved["server"])

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-import shutil
+import secrets
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from torch import Tensor
 
-from byzflow.aggregation.state import get_scratch_folder, hash_tensors
+from byzflow.aggregation.state import hash_tensors
 from byzflow.common.output_files import check_kind, keep_earlier_result
 from byzflow.errors import ModelError, NewerFormat, NotWritten
 from byzflow.learning.model_file import save_model
 from byzflow.learning.trained_model import read_model_file
 
 UNFINISHED = "unfinished"
-"""The key in the metadata of a model whose run went on. Only such a model may be replaced by a resumed run."""
+"""The key of `ModelSlot.run_id` in the metadata of a model whose run went on. Only that run may replace it."""
 
 
 class ModelSlot:
@@ -25,7 +25,8 @@ class ModelSlot:
     def __init__(self, file: Path) -> None:
         check_kind(file, "a trained model of byzflow")
         self._file = file
-        self.is_resumed = False
+        self.run_id = secrets.token_hex(8)
+        """A resumed run takes it from its checkpoint."""
         self._written: tuple[int, ...] | None = None  # the identity of this process's last file
         self._earlier: Path | None = None
 
@@ -36,15 +37,11 @@ class ModelSlot:
                 self._earlier = keep_earlier_result(self._file)
         except OSError as error:
             raise NotWritten(f"the earlier {self._file} cannot be kept, so no model was written: {error}") from None
-        save_model(self._file, arrays, rounds, metadata if is_end else {**metadata, UNFINISHED: "true"})
+        save_model(self._file, arrays, rounds, metadata if is_end else {**metadata, UNFINISHED: self.run_id})
         self._written = self._identify()
 
-    def finish(self) -> None:
-        """Mark the model in the file as the result of its run. Raises NotWritten."""
-        arrays, metadata = self._read()
-        if metadata.pop(UNFINISHED, None):
-            self.write(arrays, int(metadata["rounds"]), metadata, is_end=True)
-        shutil.rmtree(get_scratch_folder(self._file), ignore_errors=True)  # of a run that was killed just here
+    def holds(self, arrays: Mapping[str, Tensor]) -> bool:
+        return hash_tensors(self._read()[0]) == hash_tensors(arrays)
 
     def withdraw(self) -> None:
         """Remove this run's unfinished model, and give the earlier one its name back."""
@@ -65,7 +62,7 @@ class ModelSlot:
         return not is_repeated
 
     def _is_own_draft(self, metadata: Mapping[str, str]) -> bool:
-        return UNFINISHED in metadata and (self.is_resumed or self._written is not None)
+        return metadata.get(UNFINISHED) == self.run_id
 
     def _identify(self) -> tuple[int, ...]:
         stat = self._file.stat()

@@ -7,6 +7,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from torch import Tensor
@@ -14,20 +15,18 @@ from torch import Tensor
 from byzflow.aggregation.model_arrays import find_statistics
 from byzflow.checkpoints.run_folder import WarnOnce
 from byzflow.common.metric_names import compute_sort_key
-from byzflow.common.output_files import link_or_copy
-from byzflow.errors import InvalidRun, ModelError, NotWritten
+from byzflow.errors import InvalidRun, ModelError
 from byzflow.federation.round_report import RoundReport, describe_divergence
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.checkpoint import Checkpoint
 from byzflow.federation.runtime.model_slot import ModelSlot
-from byzflow.federation.site_metrics import compute_robust_gain, summarize_sites
+from byzflow.federation.site_metrics import MAX_VALUE, compute_robust_gain, summarize_sites
 from byzflow.learning.linear_solver import State
 from byzflow.learning.model_file import format_load_hint
 from byzflow.learning.robust_fit import RobustFit, read_fit
 from byzflow.learning.trained_model import DESCRIPTION, read_model_file
 from byzflow.peers.network.messages import NodeId
 
-BEST_KEY = "best"
 DIVERGENCE_STEP = "lower the learning rate, and check that f covers all attackers"
 VALIDATION = "validation"
 MAX_LOSS_EXCESS = 0.01
@@ -45,14 +44,25 @@ class _Best(msgspec.Struct, frozen=True):
     value: float
     rounds: int
     sites: list[tuple[NodeId, float]]
-    """The value of each site, where the server has no test data."""
+    """The value of each site, where the server has no test data. Only a checkpoint may hold them."""
+
+
+class _Choice(msgspec.Struct):
+    """What the rounds so far have shown about the one to keep."""
+
+    best: _Best | None = None
+    last: _Best | None = None
+    """The last round, if it could be compared with the best one."""
+    last_gain: float = 0.0
+    cannot_compare: bool = False
+    is_overfitted: bool = False
 
 
 class ModelWriter:
     """Writes one node's model to a file. With `Checkpoint.best` the file keeps the round with the best such metric.
 
-    A best round that cannot be written stays in memory until it can. If too few sites report at the end to compare the
-    last round with the best one, the file gets the last round, and the best one stays beside it. A model that has
+    The best round and its arrays are part of the run's checkpoint. If too few sites report at the end to compare the
+    last round with the best one, the file gets the last round, and the best one is written beside it. A model that has
     diverged is never written.
     """
 
@@ -62,10 +72,9 @@ class ModelWriter:
         self.file, self._metric, self._metadata, self._run = file, checkpoint.best, dict(checkpoint.metadata), run
         self._fetch_current_arrays, self._warn = fetch_arrays, warn
         self._fit: RobustFit | None = None
-        self._best: _Best | None = None
-        self._unwritten: Mapping[str, Tensor] | None = None  # the arrays of the best round
-        self._last: tuple[_Best | None, float] = None, 0.0  # the last round, and its gain over the best one
-        self._cannot_compare = self._is_overfitted = False
+        self._choice = _Choice()
+        self._best_arrays: Mapping[str, Tensor] = {}
+        self._is_best_written = False
         self._failure = WarnOnce(warn)
         self._slot = ModelSlot(Path(file))
         self._history: Sequence[RoundReport] = ()
@@ -90,11 +99,6 @@ class ModelWriter:
         return describe_divergence(self._history, has_large_weights=True)
 
     @property
-    def is_outdated(self) -> bool:
-        """Whether a later round is better than the file's, or may be."""
-        return self._unwritten is not None or self._cannot_compare
-
-    @property
     def _is_default_of_linear(self) -> bool:
         return self._run.solver is not None and self._run.solver.prefers_fit
 
@@ -109,7 +113,8 @@ class ModelWriter:
         return arrays if self._fit is None else self._fit.move_to_result(arrays)
 
     def get_kept_round(self, rounds_done: int) -> int:
-        return rounds_done if self._best is None else self._best.rounds
+        best = self._choice.best
+        return rounds_done if best is None else best.rounds
 
     def find_written_round(self) -> int:
         """Return the round of the model in the file; 0 without a readable one."""
@@ -117,15 +122,26 @@ class ModelWriter:
             return int(read_model_file(Path(self.file))[1]["rounds"])
         return 0
 
-    def resume(self, was_outdated: bool) -> None:
-        """Remember the best round that an earlier process of this run has written. Its checkpoint has the flag."""
-        self._slot.is_resumed = True
-        if self._metric is not None:
-            with suppress(ModelError, KeyError, msgspec.MsgspecError):
-                _, metadata = read_model_file(Path(self.file))
-                best = msgspec.json.decode(metadata[BEST_KEY], type=_Best)
-                if best.metric in (self._metric, VALIDATION) and self._metadata.items() <= metadata.items():
-                    self._best, self._cannot_compare = best, was_outdated
+    @property
+    def has_best_round(self) -> bool:
+        return self._choice.best is not None
+
+    def state(self) -> dict[str, Any]:
+        """Return the entry of a checkpoint."""
+        choice = msgspec.json.encode(self._choice).decode()
+        return {"run_id": self._slot.run_id, "choice": choice, "best_arrays": self._best_arrays}
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        """Continue from a result of `state`. A best round of another metric does not count."""
+        self._slot.run_id = state["run_id"]
+        choice = msgspec.json.decode(state["choice"], type=_Choice)
+        if self._metric is not None and choice.best is not None and choice.best.metric in (self._metric, VALIDATION):
+            self._choice = choice
+            self._best_arrays = state["best_arrays"]
+            self._is_best_written = self._slot.holds(self._best_arrays)
+
+    def follow_solver(self, solver_state: State | None) -> None:
+        self._fit = read_fit(solver_state or {})
 
     async def add_round(
         self, report: RoundReport, is_evaluated: bool = False, solver_state: State | None = None
@@ -135,48 +151,58 @@ class ModelWriter:
         With `is_evaluated`, the sites were asked for their metrics in this round. `solver_state` is that of the model
         "linear" after the round.
         """
-        self._fit = read_fit(solver_state or {})
+        self.follow_solver(solver_state)
         if self._keeps_fit:
             self._prefer_fit(report, is_evaluated)
             return
         if self._fit is not None and self._fit.is_on_trial:
             return
+        choice = self._choice
         candidate, gain = self._score_round(report), None
         if candidate is not None:
-            gain = math.inf if self._best is None else self._compare_with_best(candidate, self._best)
-        if gain is not None:
-            self._cannot_compare = False
-        elif is_evaluated and self._best is not None and self._best.sites:
-            self._cannot_compare = True
-        self._last = candidate if gain is not None else None, gain or 0.0
-        if gain is not None and gain > 0:
+            gain = math.inf if choice.best is None else self._compare_with_best(candidate, choice.best)
+        if gain is None:
+            choice.last = None
+            if is_evaluated and choice.best is not None and choice.best.sites:
+                choice.cannot_compare = True
+            return
+        choice.last = candidate
+        choice.last_gain = gain if math.isfinite(gain) else math.copysign(MAX_VALUE, gain)  # JSON has no Inf
+        choice.cannot_compare = False
+        if gain > 0:
             arrays = await self._fetch_arrays()
             if not self._describe_divergence(arrays):
-                self._unwritten, self._best = arrays, candidate
+                self._set_best(candidate, arrays)
                 await self.save_or_warn(report.round + 1)
+
+    def _set_best(self, best: _Best | None, arrays: Mapping[str, Tensor]) -> None:
+        self._choice.best = best
+        self._best_arrays = {name: array.clone() for name, array in arrays.items()}  # a node may return views
+        self._is_best_written = False
 
     def _prefer_fit(self, report: RoundReport, is_evaluated: bool) -> None:
         """Let a settled fit replace the best round, unless it tests far worse, as with many columns and few rows."""
-        self._last = None, 0.0
-        self._cannot_compare = False
-        best, fit = self._best, self._score_round(report)
+        choice = self._choice
+        choice.last = None
+        choice.cannot_compare = False
+        best, fit = choice.best, self._score_round(report)
         if best is None:
             return
         if fit is not None and fit.metric == "loss":
             gain = self._compare_with_best(fit, best)
-            self._is_overfitted = gain is not None and -gain > MAX_FIT_EXCESS * best.value
+            choice.is_overfitted = gain is not None and -gain > MAX_FIT_EXCESS * best.value
         elif is_evaluated or report.metrics or report.sites:
-            self._is_overfitted = False
+            choice.is_overfitted = False
         else:  # a later round may be evaluated
             return
-        if not self._is_overfitted:
-            self._best = self._unwritten = None
+        if not choice.is_overfitted:
+            self._set_best(None, {})
 
     async def _prefer_last_round(self) -> None:
         """Take the last round for the best if its loss is nearly as low. Chance alone favours early rounds."""
-        last, gain = self._last
-        if last is not None and last.metric == "loss" and -MAX_LOSS_EXCESS * last.value < gain <= 0:
-            self._unwritten, self._best = await self._fetch_arrays(), last
+        last = self._choice.last
+        if last is not None and last.metric == "loss" and -MAX_LOSS_EXCESS * last.value < self._choice.last_gain <= 0:
+            self._set_best(last, await self._fetch_arrays())
 
     async def save_or_warn(self, rounds: int) -> None:
         """Save the model during the run. If the file cannot be written, warn once, and let the training go on."""
@@ -188,22 +214,18 @@ class ModelWriter:
 
         Raises NotWritten, and at the end InvalidRun if the run has diverged without a best round.
         """
-        if is_end and self._keeps_fit and not self._is_overfitted:
-            self._best = self._unwritten = None
+        if is_end and self._keeps_fit and not self._choice.is_overfitted:
+            self._set_best(None, {})
         if is_end and self._run.solver is not None:
             await self._prefer_last_round()
-        if self._best is not None and self._unwritten is not None:
-            extra = {BEST_KEY: msgspec.json.encode(self._best).decode()}
-            await asyncio.to_thread(
-                self._slot.write, self._unwritten, self._best.rounds, self._metadata | extra, is_end
-            )
-            self._unwritten = None
-        if self._best is None:
+        if is_end and self._choice.best is not None and self._choice.cannot_compare:
+            await self._set_best_aside(self._choice.best)
+        best = self._choice.best
+        if best is None:
             await self._save_current(rounds, is_end)
-        elif is_end:
-            await asyncio.to_thread(self._slot.finish)
-            if self._cannot_compare:
-                await self._replace_best_by_last(self._best, rounds)
+        elif is_end or not self._is_best_written:
+            await asyncio.to_thread(self._slot.write, self._best_arrays, best.rounds, self._metadata, is_end)
+            self._is_best_written = True
 
     async def _save_current(self, rounds: int, is_end: bool) -> None:
         arrays = await self._fetch_arrays()
@@ -214,34 +236,31 @@ class ModelWriter:
             self._slot.withdraw()
             raise InvalidRun(f"the model has diverged, and is not saved to {self.file}: {evidence}; {DIVERGENCE_STEP}")
 
-    async def _replace_best_by_last(self, best: _Best, rounds: int) -> None:
-        arrays, file = await self._fetch_arrays(), Path(self.file)
-        if self._describe_divergence(arrays):
+    async def _set_best_aside(self, best: _Best) -> None:
+        """Write the best round to a file of its own, so that the model's file gets the last one."""
+        if self._describe_divergence(await self._fetch_arrays()):
             return
+        file = Path(self.file)
         kept = file.with_stem(f"{file.stem}-round-{best.rounds}")
-        kept = kept.with_stem(f"{kept.stem}-{file.stat().st_mtime_ns}") if kept.exists() else kept
-        try:
-            link_or_copy(file, kept)
-        except OSError as error:
-            raise NotWritten(f"no model was written to {kept}: {error}") from None
-        await asyncio.to_thread(self._slot.write, arrays, rounds, self._metadata, True)
-        self._best = None
+        await asyncio.to_thread(ModelSlot(kept).write, self._best_arrays, best.rounds, self._metadata, True)
+        self._set_best(None, {})
         self._warn(
             f"the last round cannot be compared with round {best.rounds}, the best one until then, because too few "
-            f"sites reported or a file was not written: {file} has the last round, and {kept} the other one"
+            f"sites reported: {file} gets the last round, and {kept} has the other one"
         )
 
     def summarize(self, node: NodeId | None) -> str:
         line = format_load_hint(self.file, node, described=DESCRIPTION in self._metadata)
-        if (best := self._best) is not None:
+        choice = self._choice
+        if (best := choice.best) is not None:
             origin = " (over the sites)" if best.sites else ""
             reason = ""
-            if self._is_overfitted:
+            if choice.is_overfitted:
                 reason = ", and it is kept because the settled fit tests far worse: use fewer columns, or more rows"
-            elif self._is_default_of_linear and best is not self._last[0]:
+            elif self._is_default_of_linear and best != choice.last:
                 reason = ", and it is kept because no fit of the sites has settled and passed the check"
             return f"round {best.rounds} is the best, with {best.metric} {best.value:.4f}{origin}{reason}; {line}"
-        if self._metric is None or self._cannot_compare or self._is_default_of_linear:
+        if self._metric is None or choice.cannot_compare or self._is_default_of_linear:
             return line
         return f"no round measured {self._metric}, so the last one is kept; {line}"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from byzflow.federation.round_report import RoundReport
@@ -15,6 +16,15 @@ class ProbeRounds:
     def __init__(self) -> None:
         self._at_origin: RoundReport | None = None  # the last round at the point from which a fit counts its offsets
         self._before_probes: RoundReport | None = None
+
+    def state(self) -> dict[str, int]:
+        reports = {"at_origin": self._at_origin, "before_probes": self._before_probes}
+        return {name: report.round for name, report in reports.items() if report is not None}
+
+    def load_state(self, state: Mapping[str, int], history: Sequence[RoundReport]) -> None:
+        reports = {name: report for name, round in state.items() for report in history if report.round == round}
+        self._at_origin = reports.get("at_origin")
+        self._before_probes = reports.get("before_probes")
 
     def correct_report(self, report: RoundReport, solver_state: State) -> RoundReport:
         """Return the report of each round in turn. If the fit was not evaluated, a probe round has no metrics."""

@@ -5,24 +5,25 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from logging import getLogger
+from pathlib import Path
 from typing import Any
 
 from byzflow.aggregation.state import as_checkpoint_error
 from byzflow.checkpoints.lock import RunLock
-from byzflow.checkpoints.run_folder import RunFolder, Warn, WarnOnce
+from byzflow.checkpoints.run_folder import RunFolder, Warn, WarnOnce, list_changed_settings
 from byzflow.errors import FederationError
 from byzflow.federation.round_report import History, RoundReport, restore_history
 from byzflow.federation.rounds.schedule import Run
-from byzflow.federation.runtime.checkpoint import Checkpoint
+from byzflow.federation.runtime.checkpoint import DATA_DIGEST, Checkpoint, check_resumed_run
 from byzflow.federation.runtime.model_writer import ModelWriter
-from byzflow.federation.runtime.saved_run import Kind, SavedRun
+from byzflow.federation.runtime.probe_rounds import ProbeRounds
+from byzflow.federation.runtime.saved_run import Kind, SavedRun, read_solver_state
 from byzflow.federation.runtime.stored_history import StoredHistory
 from byzflow.operators import Operator
-from byzflow.upgrade.checkpoints import upgrade_checkpoint
+from byzflow.upgrade.checkpoints import read_writer_state, select_given_settings, upgrade_checkpoint
 from byzflow.upgrade.rules import can_follow, describe_change
 
-OUTDATED_MODEL = "outdated_model"
-"""The key of `ModelWriter.is_outdated` in a checkpoint."""
+MODEL_WRITER, PROBES = "model_writer", "probe_rounds"
 
 
 class RunSaver:
@@ -48,6 +49,8 @@ class RunSaver:
         self._history = history
         self._writer = writer
         self._schema = schema
+        self._warn = warn
+        self.probes = ProbeRounds()
         self.failure = WarnOnce(warn)
         self.rounds = 0
         """The number of rounds that were done at the newest checkpoint."""
@@ -57,26 +60,49 @@ class RunSaver:
             self.lock = self.folder.lock
             self._reports = StoredHistory(self.folder.history)
 
-    def load(self, kind: Kind) -> Mapping[str, Any] | None:
-        """Restore the reports and the best model's round, and return the checkpoint; None if the run starts anew.
+    def load(self, kind: Kind, total: int | None = None) -> Mapping[str, Any] | None:
+        """Restore the reports and the best round, and return the checkpoint; None if the run starts anew.
 
-        Raises FederationError for the checkpoint of another run.
+        Raises FederationError for the checkpoint of another run. `total` is that of `check_resumed_run`.
         """
         if self.folder is None or self._settings.found() is None:
             return None
         file = self.folder.file
         saved = self.folder.load(upgrade_checkpoint)
         with as_checkpoint_error(file):
-            SavedRun.of(file, saved).check_kind(kind)
+            facts = SavedRun.of(file, saved)
+            facts.check_kind(kind)
             self._check_same_run(saved)
             if saved.get("schema", self._schema) != self._schema:
                 raise FederationError(f"{file} holds another model: use another folder, or do not resume")
+            if total is not None:
+                check_resumed_run(self._settings, total)
             restore_history(self._history, self._reports.load_reports(saved))
-        self.rounds = self.folder.resumed_rounds
-        # Before the first round, the model's file belongs to an earlier run.
-        if self._writer is not None and self.rounds and not self.is_model_abandoned():
-            self._writer.resume(bool(saved.get(OUTDATED_MODEL)))
-        return saved
+            self.probes.load_state(saved.get(PROBES, {}), self._history)
+            self.rounds = self.folder.resumed_rounds
+            changes = list_changed_settings(select_given_settings(facts.settings), self._settings._settings)
+            if changes:
+                self._warn(f"the run goes on after round {self.rounds} with changes: {'; '.join(changes.values())}")
+            keys = changes.keys() - {"data.name"}  # a file may be renamed, since the digest compares its samples
+            has_other_data = DATA_DIGEST in keys or any(key.startswith("data.") for key in keys)
+            self._restore_writer(saved, keeps_best=not has_other_data and "metrics.score" not in changes)
+            return _begin_new_epochs(saved) if has_other_data else saved
+
+    def _restore_writer(self, saved: Mapping[str, Any], keeps_best: bool) -> None:
+        """Without `keeps_best`, the earlier scores cannot be compared with the next ones."""
+        writer = self._writer
+        if writer is None:
+            return
+        writer.follow_solver(read_solver_state(saved))
+        if not keeps_best:
+            if self._settings.best is not None:
+                self._warn(f"the best round is now chosen among those after round {self.rounds}")
+            return
+        state = saved.get(MODEL_WRITER)
+        if MODEL_WRITER not in saved and self.rounds:
+            state = read_writer_state(saved, Path(writer.file), self._history, self._warn)
+        if state is not None:
+            writer.load_state(state)
 
     def is_model_abandoned(self) -> bool:
         """Return whether the model's file has a round that `byzflow rewind` has left behind."""
@@ -103,7 +129,8 @@ class RunSaver:
             content["schema"] = self._schema
         content["metadata"] = self._settings.metadata
         content["settings"] = self._settings._settings
-        content[OUTDATED_MODEL] = self._writer is not None and self._writer.is_outdated
+        content[MODEL_WRITER] = None if self._writer is None else self._writer.state()
+        content[PROBES] = self.probes.state()
         reports = [*self._history]
         await asyncio.to_thread(self.folder.save, content, lambda: self._reports.store_reports(reports, running))
         self.rounds = rounds
@@ -128,3 +155,19 @@ class RunSaver:
                 )
         if has_changed:
             getLogger("byzflow").warning("%s", describe_change(saved["aggregator"], self._operator))
+
+
+def _begin_new_epochs(saved: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a checkpoint whose nodes have left their epochs. Other data may have fewer batches."""
+
+    def leave_epoch(state: Any) -> Any:
+        if not isinstance(state, Mapping):
+            return state
+        if "learner" in state:  # of an attacker
+            return {**state, "learner": leave_epoch(state["learner"])}
+        return {**state, "epoch": state["epoch"] + 1, "position": 0} if "position" in state else state
+
+    states = {key: leave_epoch(saved[key]) for key in ("server", "state") if key in saved}
+    if "nodes" in saved:
+        states["nodes"] = {node: leave_epoch(state) for node, state in saved["nodes"].items()}
+    return {**saved, **states}
