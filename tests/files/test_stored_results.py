@@ -250,13 +250,13 @@ def test_the_audit_command_reads_a_repeated_round_as_the_report_does():
 def test_a_server_that_goes_back_keeps_a_copy_of_its_later_rounds():
     server = byzflow.RobustServer(audit_file="audit.jsonl")
     updates = {node: torch.full((3,), float(node)) for node in range(5)}
-    server.aggregate(updates)
+    server.aggregate(updates, start=0)
     state = server.state_dict()
     for _ in range(3):
-        server.aggregate(updates)
+        server.aggregate(updates, start=0)
     whole = Path("audit.jsonl").read_bytes()
     server.load_state_dict(state)
-    server.aggregate(updates)
+    server.aggregate(updates, start=0)
     assert [json.loads(line)["round"] for line in Path("audit.jsonl").read_text().splitlines()] == [0, 1]
     assert Path("audit-earlier.jsonl").read_bytes() == whole
 
