@@ -8,6 +8,7 @@ from statistics import median
 
 from torch import Tensor
 
+from byzflow.common.metric_names import select_trimmed
 from byzflow.config.config import Config, choose_default_lr, flatten_keys
 from byzflow.config.resolved import Resolved
 from byzflow.errors import SpecError
@@ -70,8 +71,8 @@ def _find_test_loss(history: Sequence[RoundReport]) -> float | None:
     for report in reversed(history):
         at_sites = [metrics["loss"] for metrics in report.sites.values() if "loss" in metrics]
         losses = [median(at_sites)] if at_sites else []
-        if "loss" in report.metrics:
-            losses.append(report.metrics["loss"])
+        if "loss" in (metrics := select_trimmed(report.metrics, report.basis)):
+            losses.append(metrics["loss"])
         if losses:
             return min(losses)
     return None

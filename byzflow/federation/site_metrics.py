@@ -1,18 +1,23 @@
 """The metrics of single sites.
 
-A site in another process only claims its metrics. Their size and range are checked, and a summary needs 2f + 1 sites.
+A site in another process only claims its metrics. Their size and range are checked, and a trimmed estimate needs
+2f + 1 sites.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
-from byzflow.aggregation.reported_scores import summarize_scores
-from byzflow.common.metric_names import compute_sort_key, is_unit_interval_metric
+from byzflow.aggregation.reported_scores import compute_clipped_mean, summarize_scores
+from byzflow.common.metric_names import ROBUST, compute_sort_key, drop_recalls, is_unit_interval_metric
+from byzflow.common.name_lists import join_names
 from byzflow.peers.network.messages import NodeId
+from byzflow.records.record import RoundRecord
+from byzflow.verdicts.evaluations import ScoreGaps
+from byzflow.verdicts.rounds import MAX_NAMES, name_node
 
 SAMPLES = "samples"
 """Among the metrics of a site, the number of its test samples."""
@@ -82,13 +87,59 @@ class SiteInbox:
         return {node: metrics for node, metrics in sites.items() if metrics}
 
 
+class ScoreLog:
+    """Warns once of each site whose scores keep lying far from the others', or are missing from a pooled score."""
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self._gaps = ScoreGaps()
+        self._left_out: set[tuple[NodeId, str]] = set()
+
+    def compare_sites(self, record: RoundRecord) -> None:
+        sites = {name_node(node, record.names.get(node)): drop_recalls(own) for node, own in record.sites.items()}
+        if sites and (remark := self._gaps.add(sites)):
+            self._warn(f"round {record.round + 1}: {remark}")
+
+    def note_left_out(self, round: int, sites: SiteMetrics, pooled: Mapping[str, float]) -> None:
+        """A site that lacks a class has no recall of it, which needs no warning."""
+        for name in drop_recalls(pooled):
+            if name.startswith(ROBUST):
+                continue
+            nodes = [node for node, own in sites.items() if not math.isfinite(own.get(name, math.nan))]
+            if new := [node for node in nodes if (node, name) not in self._left_out]:
+                self._left_out.update((node, name) for node in new)
+                names = join_names(new, MAX_NAMES)
+                self._warn(f"round {round + 1}: {name} leaves out the nodes without a finite value: {names}")
+
+
+def compute_pooled_mean(scores: Sequence[float], counts: Sequence[float]) -> float:
+    """Return the mean of finite scores, weighted by their numbers of samples, as without any protection."""
+    return float(compute_clipped_mean([[score] for score in scores], [max(count, 1) for count in counts], 0)[0])
+
+
+def pool_sites(sites: SiteMetrics, f: int) -> dict[str, float]:
+    """Return the pooled mean of each metric that sites report. With f > 0, the trimmed estimates follow."""
+    pooled = {}
+    for name in _list_metric_names(sites):
+        reports = [metrics for metrics in sites.values() if name in metrics]
+        counts = [metrics.get(SAMPLES, 1) for metrics in reports]
+        pooled[name] = compute_pooled_mean([metrics[name] for metrics in reports], counts)
+    if not f:
+        return pooled
+    return pooled | {ROBUST + name: value for name, value in summarize_sites(sites, f).items()}
+
+
+def _list_metric_names(sites: SiteMetrics) -> list[str]:
+    return list(dict.fromkeys(name for metrics in sites.values() for name in metrics if name != SAMPLES))
+
+
 def summarize_sites(sites: SiteMetrics, f: int) -> dict[str, float]:
     """Return the clipped mean of each metric that 2f + 1 sites report. So it lies between the values of honest sites.
 
     The sites weigh as their capped numbers of test samples.
     """
     summary = {}
-    for name in dict.fromkeys(name for metrics in sites.values() for name in metrics if name != SAMPLES):
+    for name in _list_metric_names(sites):
         reports = [metrics for metrics in sites.values() if name in metrics]
         if len(reports) > 2 * f:
             counts = [metrics.get(SAMPLES, 1) for metrics in reports]

@@ -29,6 +29,8 @@ class Basis(TypedDict, total=False):
     """Whether participants computed them on their own data, so that the page of one site must not show them."""
     final_metrics: dict[str, float]
     """In the last round of a Flower run, the server's own evaluation of the model that the run returns."""
+    has_claimed_metrics: bool
+    """Whether f sites could have falsified the round's metrics, except for those named "robust/NAME"."""
     model_sha256: str
     byzflow_version: str
     """In the last round of a finished run, the digest of its model's file, and the release that wrote that file."""
@@ -75,7 +77,10 @@ class RoundRecord:
     seconds: float
     connected: tuple[NodeId, ...]
     metrics: Mapping[str, float] = field(default_factory=dict)
-    """The clipped mean over the nodes' own test data, or the median over nodes that share a test set."""
+    """The mean over the nodes' own test data, with its trimmed estimate as "robust/NAME" if f > 0.
+
+    Nodes that share a test set give their median.
+    """
     weights: Mapping[NodeId, float] = field(default_factory=dict)
     """The weight of each node's vector in the aggregate."""
     rejected: Mapping[NodeId, str] = field(default_factory=dict)

@@ -133,7 +133,11 @@ def test_a_server_without_test_data_has_the_metrics_of_its_sites():
         **{node: {"samples": 100, **north.metrics} for node in range(3)},
         3: {"samples": 40, **swapped.metrics},
     }
-    assert outcome.metrics == last.metrics == north.metrics
+    assert outcome.metrics == last.metrics
+    for name, value in north.metrics.items():
+        assert last.metrics[name] == pytest.approx((300 * value + 40 * swapped.metrics[name]) / 340)
+        assert last.metrics[f"robust/{name}"] == value
+    assert len([line for line in warnings if "Far from the others: swapped reports" in line]) == 1
     assert swapped.metrics["accuracy"] < 0.1 < 0.9 < north.metrics["accuracy"]
     assert "over 4 sites" in last.line()
     assert any(line.startswith("site swapped reports: samples 40, accuracy 0") for line in lines)

@@ -28,7 +28,7 @@ from byzflow.federation.runtime.lifecycle import Program
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.runtime.run_saver import RunSaver
 from byzflow.federation.setup import check_run, select_program
-from byzflow.federation.site_metrics import summarize_sites
+from byzflow.federation.site_metrics import ScoreLog, pool_sites
 from byzflow.peers.links import CONNECT_GRACE_S, Address, LineSink, LinkedNode, format_url, resolve_key_folder
 from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.peers.network.protocol import Check
@@ -102,6 +102,7 @@ class NodeProcess(LinkedNode):
         folder = resolve_key_folder(keys or own.keys)
         self._events: list[NodeEvent] = []
         self._round_log = RoundLog()
+        self._score_log = ScoreLog(self.warn)
         self._has_hinted = self._has_named_delays = False
         has_server = self.common.centre is not None
         gossips = not has_server and deployment.pending is None
@@ -236,14 +237,19 @@ class NodeProcess(LinkedNode):
     async def _publish_report(self, number: int, seconds: float, **more: Any) -> None:
         metrics = select_finite_metrics(await self._evaluate()) if self.deployment.should_evaluate(number + 1) else {}
         if more.get("sites") and not metrics and not self._has_test_data():
-            metrics, more["from_sites"] = summarize_sites(more["sites"], self.common.f), True
+            metrics, more["from_sites"] = pool_sites(more["sites"], self.common.f), True
+            self._score_log.note_left_out(number, more["sites"], metrics)
         events, self._events = self._events, []
         more |= self._measure_traffic()
         report = RoundReport.of(number, seconds, self.network.linked, events, metrics=metrics, **more)
         report = replace(report, absent=self._explain_missing(report.missing), refused=self._pop_new_refusals())
         delays = self.network.mailbox(self.id).times.summarize() if self.writes_metrics else Basis()
-        report = self._complete_report(replace(report, basis=report.basis | delays))
+        basis = report.basis | delays
+        if report.from_sites and self.common.f:
+            basis["has_claimed_metrics"] = True
+        report = self._complete_report(replace(report, basis=basis))
         self.history.append(report)
+        self._score_log.compare_sites(report)
         for sink in self.sinks:
             sink(report)
         for line in self._round_log.add_round(convert_record(report)) if self.writes_metrics else ():

@@ -18,7 +18,7 @@ from torch import Tensor
 from byzflow.actors.mailbox import Message
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.server_loss import check_server_loss
-from byzflow.common.metric_names import format_recalls
+from byzflow.common.metric_names import format_recalls, select_trimmed
 from byzflow.errors import CheckpointError, CutShort, FederationError
 from byzflow.federation.processes.async_peer import AsyncPeer
 from byzflow.federation.processes.buffers import BUFFERS, Claims, SharedBuffers, warn_of_untrained_buffers
@@ -178,9 +178,9 @@ class Server(NodeProcess):
         metrics = select_finite_metrics(await self._evaluate()) if site_summary is None else dict(site_summary)
         for line in format_recalls(kept["metrics"] if kept else metrics):
             self.say(line)
-        if last is not None and last.sites and not metrics:
+        if last is not None and last.from_sites and not select_trimmed(last.metrics, last.basis):
             needed = 2 * self.common.f + 1
-            self.warn(f"no overall metrics: the server has no test data, and fewer than 2f + 1 = {needed} sites report")
+            self.warn(f"the metrics have no trimmed estimate, because fewer than 2f + 1 = {needed} sites report")
         return Outcome(self.next, self.model.digest(), metrics)
 
     async def _begin_results(self) -> None:

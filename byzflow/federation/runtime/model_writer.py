@@ -14,7 +14,7 @@ from torch import Tensor
 
 from byzflow.aggregation.model_arrays import find_statistics
 from byzflow.checkpoints.run_folder import WarnOnce
-from byzflow.common.metric_names import compute_sort_key
+from byzflow.common.metric_names import ROBUST, compute_sort_key, select_trimmed
 from byzflow.errors import InvalidRun, ModelError
 from byzflow.federation.round_report import RoundReport, describe_divergence
 from byzflow.federation.rounds.schedule import Run
@@ -45,6 +45,7 @@ class _Best(msgspec.Struct, frozen=True):
     rounds: int
     sites: list[tuple[NodeId, float]]
     """The value of each site, where the server has no test data. Only a checkpoint may hold them."""
+    is_trimmed: bool = False
 
 
 class _Choice(msgspec.Struct):
@@ -69,7 +70,8 @@ class ModelWriter:
     def __init__(
         self, file: str | Path, checkpoint: Checkpoint, run: Run, fetch_arrays: FetchArrays, warn: Callable[[str], None]
     ) -> None:
-        self.file, self._metric, self._metadata, self._run = file, checkpoint.best, dict(checkpoint.metadata), run
+        self.file, self._metadata, self._run = file, dict(checkpoint.metadata), run
+        self._metric = checkpoint.best and checkpoint.best.removeprefix(ROBUST)
         self._fetch_current_arrays, self._warn = fetch_arrays, warn
         self._fit: RobustFit | None = None
         self._choice = _Choice()
@@ -259,7 +261,8 @@ class ModelWriter:
                 reason = ", and it is kept because the settled fit tests far worse: use fewer columns, or more rows"
             elif self._is_default_of_linear and best != choice.last:
                 reason = ", and it is kept because no fit of the sites has settled and passed the check"
-            return f"round {best.rounds} is the best, with {best.metric} {best.value:.4f}{origin}{reason}; {line}"
+            name = ROBUST + best.metric if best.is_trimmed else best.metric
+            return f"round {best.rounds} is the best, with {name} {best.value:.4f}{origin}{reason}; {line}"
         if self._metric is None or choice.cannot_compare or self._is_default_of_linear:
             return line
         return f"no round measured {self._metric}, so the last one is kept; {line}"
@@ -276,14 +279,14 @@ class ModelWriter:
         if self._metric is None:
             return None
         name = VALIDATION if VALIDATION in report.metrics else self._metric
-        metrics, from_sites = report.metrics, report.from_sites
+        metrics, from_sites = select_trimmed(report.metrics, report.basis), report.from_sites
         if self._run.solver is not None and name == "loss" and report.sites and not report.byzantine:
             metrics = summarize_sites(report.sites, self._run.f)  # one cell can decide a pooled loss
             from_sites = True
         if not math.isfinite(value := metrics.get(name, math.nan)):
             return None
         sites = [(node, own[name]) for node, own in report.sites.items() if from_sites and name in own]
-        return _Best(name, value, report.round + 1, sites)
+        return _Best(name, value, report.round + 1, sites, ROBUST + name in report.metrics)
 
 
 def _measure_peaks(arrays: Mapping[str, Tensor], buffers: Collection[str]) -> dict[str, float]:

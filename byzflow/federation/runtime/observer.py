@@ -12,7 +12,7 @@ from typing import Any
 from byzflow.aggregation.choice import count_fifth
 from byzflow.aggregation.participation import LogBackoff, find_common_rejection
 from byzflow.aggregation.reported_scores import summarize_scores
-from byzflow.common.metric_names import compute_metric_median
+from byzflow.common.metric_names import ROBUST, compute_metric_median
 from byzflow.common.name_lists import join_names
 from byzflow.errors import FederationError, InvalidRun
 from byzflow.federation.clusters import Grouping
@@ -21,6 +21,7 @@ from byzflow.federation.rounds.node_context import NodeEvent, call_node, has_met
 from byzflow.federation.runtime.lifecycle import RunState
 from byzflow.federation.runtime.members import Member
 from byzflow.federation.runtime.trained_arrays import combine_buffers
+from byzflow.federation.site_metrics import MAX_SITES, SAMPLES, ScoreLog, compute_pooled_mean
 from byzflow.learning.learner import Learner
 from byzflow.peers.network.messages import NodeId
 
@@ -45,6 +46,8 @@ class Observer:
         self._audit = audit
         self.site_names: Mapping[NodeId, str] = {}
         """The names of the nodes whose own metrics the reports get."""
+        self.reports_own_scores = True
+        """Whether, without `site_names`, the reports get the scores that their metrics pool."""
         self.brief = False
         """Whether to save time: nodes then use `evaluate_briefly` if they have it, and sites are not evaluated."""
         self.scores_saved_model = False
@@ -52,6 +55,7 @@ class Observer:
         self.pending_events: dict[int, list[NodeEvent]] = {}
         self._late: dict[int, set[NodeId]] = {}
         self._repeats = LogBackoff()
+        self._score_log = ScoreLog(log.warning)
         self._connected: tuple[NodeId, ...] = ()
         self._first_failures: list[bool] = []  # of the first rounds since the start, or since the run resumed
 
@@ -80,8 +84,11 @@ class Observer:
         alive = [member for member in self._state.members.values() if member.is_present]
         finished = [member for member in alive if self._state.barrier.current_round.get(member.id, number + 1) > number]
         due = bool(self.every) and self._should_evaluate(number)
-        metrics = await self._collect_metrics(finished, number, node_events) if due else {}
-        sites = await self._collect_site_metrics(finished, number) if due and self.site_names and not self.brief else {}
+        metrics, sites = await self._collect_metrics(finished, number, node_events) if due else ({}, {})
+        if self.brief or not self.reports_own_scores or len(sites) > MAX_SITES:
+            sites = {}
+        if due and self.site_names and not self.brief:
+            sites = await self._collect_site_metrics(finished, number)
         digests = await self.group_by_digest(number, finished) if self._compares_digests else {}
         supervisor = self._state.supervisor
         events, supervisor.events = supervisor.events, {}
@@ -89,7 +96,7 @@ class Observer:
         connected = tuple(member.id for member in alive if member.id not in away)
         if connected != self._connected:
             self._connected = connected  # else the history keeps the same tuple, to save memory
-        return RoundReport.of(
+        report = RoundReport.of(
             number,
             seconds,
             self._connected,
@@ -105,6 +112,8 @@ class Observer:
             if self._state.run.rounds.virtual
             else None,
         )
+        self._score_log.compare_sites(report)
+        return report
 
     def needs_audit(self, number: int) -> bool:
         """Return whether this round needs weights: it is evaluated, or one of the first, in which warnings arise."""
@@ -165,11 +174,11 @@ class Observer:
 
     async def _collect_metrics(
         self, alive: Sequence[Member], number: int, events: Sequence[NodeEvent]
-    ) -> dict[str, float]:
-        """Return one value for each metric of the honest nodes that evaluate.
+    ) -> tuple[dict[str, float], dict[NodeId, dict[str, float]]]:
+        """Return the metrics of the honest nodes that evaluate, and by node the scores that these pool.
 
-        Scores of different test data get their clipped mean. Peers on the same data differ only in their models, and
-        the median model stands for them.
+        Scores of different test data get their mean, and a trimmed estimate. Peers on the same data differ only in
+        their models, and the median model stands for them.
         """
         evaluators = [m for m in alive if not m.byzantine and {"eval", "test"} & set(m.role.split("-"))]
         buffers = await self._fetch_saved_buffers(evaluators, number, events) if self.scores_saved_model else {}
@@ -180,20 +189,30 @@ class Observer:
             for name, value in _extract_metrics(answer).items():
                 series.setdefault(name, {})[member.id] = value
         metrics = {name: compute_metric_median(name, values.values()) for name, values in series.items()}
-        differing = [name for name, values in series.items() if len(set(values.values())) > 1]
-        if not differing:
-            return metrics
+        if all(len(set(values.values())) == 1 for values in series.values()):
+            return metrics, {}
         descriptions = await asyncio.gather(*(self._describe_test(member, number) for member in evaluators))
         tests = {member.id: test for member, test in zip(evaluators, descriptions, strict=True)}
-        for name in differing:
-            scores = {node: value for node, value in series[name].items() if not math.isnan(value)}
-            has_own_data = len({tests[node] for node in scores}) > 1
-            if self._state.run.centre is not None:  # all have one model, so only unknown data can explain the scores
-                has_own_data |= not any(tests[node][1] for node in scores)
-            if has_own_data and not math.isnan(metrics[name]):  # else most nodes have no score
-                counts = [tests[node][0] for node in scores]
-                metrics[name] = summarize_scores(list(scores.values()), counts, self._choose_score_f(len(scores)))
-        return metrics
+        pooled, trimmed = {}, {}
+        sites: dict[NodeId, dict[str, float]] = {}
+        for name, values in series.items():
+            if not math.isfinite(metrics[name]) or not self._has_own_data([tests[node] for node in values]):
+                continue  # most nodes have no score, or all have the same test
+            scores = {node: value for node, value in values.items() if math.isfinite(value)}
+            counts = [tests[node][0] for node in scores]
+            pooled[name] = compute_pooled_mean(list(scores.values()), counts)
+            if self._state.run.f:
+                f = self._choose_score_f(len(scores))
+                trimmed[ROBUST + name] = summarize_scores(list(scores.values()), counts, f)
+            for node, value in values.items():
+                sites.setdefault(node, {SAMPLES: tests[node][0]})[name] = value
+        self._score_log.note_left_out(number, sites, pooled)
+        return metrics | pooled | trimmed, sites
+
+    def _has_own_data(self, tests: Sequence[tuple[int, float]]) -> bool:
+        """In a star all nodes have one model, so test data without a checksum explain their different scores."""
+        is_unknown = self._state.run.centre is not None and not any(checksum for _, checksum in tests)
+        return is_unknown or len(set(tests)) > 1
 
     async def _describe_test(self, member: Member, number: int) -> tuple[int, float]:
         answer = None
