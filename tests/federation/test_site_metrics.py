@@ -142,7 +142,9 @@ def test_a_server_without_test_data_has_the_metrics_of_its_sites():
     assert "over 4 sites" in last.line()
     assert any(line.startswith("site swapped reports: samples 40, accuracy 0") for line in lines)
     assert "site private reports no metrics" in lines
-    assert [line.split(": ")[1] for line in warnings if "suspect" in line or "weight" in line] == ["swapped is suspect"]
+    assert [line.split(": ")[1] for line in warnings if "is suspect" in line or "weight" in line] == [
+        "swapped is suspect"
+    ]
 
 
 def test_a_run_shows_each_site_by_name_in_its_summary_and_page(tmp_path):

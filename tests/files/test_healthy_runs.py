@@ -55,7 +55,8 @@ def make_federation(checkpoint, make_net=make_tied_net, graph="star", scale=1.0)
 )
 def test_one_outlier_among_the_test_data_is_no_divergence(cell, settings):
     Path("run.toml").write_text(
-        'federation.rounds = 30\nnodes.count = 2\ndata = {name = "data", label = "outcome", task = "regression"}'
+        "federation.rounds = 30\nnodes.count = 2\n"
+        'data = {name = "data", label = "outcome", task = "regression", person = "row"}'
     )
     write_site_csv(Path("data/train.csv"), 80, age=lambda row: row % 9 / 2, outcome=lambda row: row % 9 + 0.5)
     write_site_csv(Path("data/test.csv"), 40, age=lambda row: row % 9 / 2 if row else cell, outcome=lambda row: row % 9)
