@@ -44,6 +44,8 @@ class Basis(TypedDict, total=False):
     """The patterns of each sender's arrays outside `heads` that too few others train, so that its change is lost."""
     claims: dict[str, str]
     """The name or partition that each Flower client of this round reports, or the examples of a rejected one."""
+    units: list[str]
+    """A finding for each column whose scale the claims of some sites widen, as another unit does."""
     identical: int
     """The number of equal updates, if they are at least half of the round."""
     updates: int

@@ -104,6 +104,8 @@ class NodeProcess(LinkedNode):
         self._round_log = RoundLog()
         self._score_log = ScoreLog(self.warn)
         self._has_hinted = self._has_named_delays = False
+        self.basis = Basis()
+        """What the node knew before its first round. Each of its reports has that."""
         has_server = self.common.centre is not None
         gossips = not has_server and deployment.pending is None
         self.network = TcpNetwork(
@@ -244,7 +246,7 @@ class NodeProcess(LinkedNode):
         report = RoundReport.of(number, seconds, self.network.linked, events, metrics=metrics, **more)
         report = replace(report, absent=self._explain_missing(report.missing), refused=self._pop_new_refusals())
         delays = self.network.mailbox(self.id).times.summarize() if self.writes_metrics else Basis()
-        basis = report.basis | delays
+        basis = report.basis | delays | self.basis
         if report.from_sites and self.common.f:
             basis["has_claimed_metrics"] = True
         report = self._complete_report(replace(report, basis=basis))
