@@ -34,7 +34,7 @@ MODEL_NAMES = (
     PrivateNames("torch.cuda", "_lazy_seed_tracker", is_optional=True),
 )
 DISTRIBUTED_NAMES = (
-    PrivateNames("torch:Tensor", "_version"),
+    PrivateNames("torch:Tensor", "_backward_hooks _version"),
     PrivateNames("torch:_C._functions.TanhBackward0", "_raw_saved_result"),
     PrivateNames("torch.autograd:Variable._execution_engine", "queue_callback"),
     PrivateNames("torch.nn.modules.batchnorm", "_NormBase"),
@@ -231,6 +231,15 @@ def backpropagate_log_softmax(output_grad: Tensor, output: Tensor, dim: int) -> 
 def call_after_backward(callback: Callable[[], None]) -> None:
     """Call a function at the end of the running backward pass, after those that are queued already."""
     torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+
+def register_first_hook(tensor: Any, hook: Callable[[Tensor], None]) -> Any:
+    """Register a hook for a tensor's gradient that runs before its present ones. Return the handle."""
+    handle = tensor.register_hook(torch.utils.hooks.unserializable_hook(hook))  # type: ignore[no-untyped-call]
+    hooks = tensor._backward_hooks
+    for key in list(hooks)[:-1]:
+        hooks[key] = hooks.pop(key)  # autograd ignores `move_to_end`
+    return handle
 
 
 class DispatchMode(TorchDispatchMode):
