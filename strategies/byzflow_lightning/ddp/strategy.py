@@ -32,6 +32,7 @@ from byzflow_lightning.ddp.module_hooks import ModuleHooks
 from byzflow_lightning.ddp.monitors import log_robust_names
 from byzflow_lightning.ddp.reports import AuditLogger
 from byzflow_lightning.ddp.run_agreement import RunAgreement
+from byzflow_lightning.ddp.stalls.last_step import keep_saved_step
 from byzflow_lightning.ddp.stalls.watch import StallWatch
 from byzflow_lightning.ddp.stream_cursor import StreamCursor, log_unread_tails, read_start, store_starts
 from byzflow_lightning.ddp.subclasses import convert_launcher, register_strategy_class
@@ -204,6 +205,7 @@ class RobustRanks(Base):
     def setup(self, trainer: Any) -> None:
         """Reject unsupported settings, and replace DDP's reduction."""
         self._stop_stall_watch()
+        keep_saved_step(trainer)
         if is_fit := trainer.state.fn == "fit":
             checks.check_strategy(self)
         super().setup(trainer)
@@ -431,7 +433,11 @@ class RobustRanks(Base):
         """Load a checkpoint, with the aggregator's state."""
         checkpoint = super().load_checkpoint(*args, **kwargs)
         if "byzflow" in checkpoint:
-            self.reducer.load_state_dict(checkpoint["byzflow"])
+            state = dict(checkpoint["byzflow"])
+            trainer = internals.get_trainer(self.lightning_module) if self.lightning_module is not None else None
+            if trainer is not None and trainer.state.fn != "fit":  # a test of the best model keeps the whole verdict
+                state.pop("evidence", None)
+            self.reducer.load_state_dict(state)
         if self._fetching is not None:
             self._fetching.cursor.move_to(read_start(checkpoint))
         return checkpoint
