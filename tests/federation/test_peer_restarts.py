@@ -64,6 +64,7 @@ def test_peers_with_their_own_files_resume_with_their_schema(tmp_path: Path) -> 
     (tmp_path / "table.csv").write_text("a,b,y\n" + "".join(rows))
     keys: dict[str, Any] = dict.fromkeys(("data.train", "data.test", "data.features", "data.classes"))
     keys |= {"data.name": str(tmp_path / "table.csv"), "data.label": "y", "data.partition": "own", "nodes.count": 3}
+    keys["data.person"] = "row"
     keys |= {"federation.topology": "full", "federation.checkpoint": str(tmp_path), "federation.resume": True}
     config = make_config(keys | {"federation.staleness": 2, "federation.deadline": None})
 
