@@ -16,15 +16,14 @@ from torch import Tensor, nn
 from byzflow.common.module_arrays import locate_array
 from byzflow.common.name_patterns import summarize_names
 from byzflow.errors import ModelError
+from byzflow.peers.lone_heads import HEAD_ROUNDS, MAX_DECAY_RATIO
 from byzflow.peers.mixer import Received
 from byzflow.peers.module_state import ModuleState
 
 log = getLogger("byzflow")
 SAMPLED_NUMBERS = 4096  # of each array, so that a large frozen model costs little
 ROUNDING_ERROR = 1e-6  # relative to an array's largest value; merging and unmerging an adapter leaves less
-MAX_DECAY_RATIO = 0.01  # of the largest change of an array; weight decay alone changes it less
 NAMED_ARRAYS = 3
-HEAD_ROUNDS = 3
 
 
 class ModuleWarnings:
@@ -95,7 +94,6 @@ class ModuleWarnings:
             return
         self._own_heads.append(own_heads if num_training > 2 * f else set())
         self._first_start = start if len(self._own_heads) < HEAD_ROUNDS else None
-        # Sampled heads and experts change from round to round.
         if may_refuse and own_heads and self._own_heads == [own_heads] * HEAD_ROUNDS:
             patterns = json.dumps(summarize_names(heads, module.layers))
             remedy = f"pass local={patterns} at all peers to keep it, or local=[] to go on without it"
