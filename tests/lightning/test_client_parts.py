@@ -277,9 +277,13 @@ def test_the_check_lets_a_higher_order_operator_run():
 
 
 def test_an_overflow_is_not_blamed_on_an_unused_layer():
-    plugin = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=2.0**100))
+    class Overflowing(RandomButUnused):
+        def on_after_backward(self):
+            self.head.bias.grad.fill_(torch.nan)
+
+    plugin = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu"))
     head = make_arrays(HEAD)
-    reply = send_arrays(make_app(RandomButUnused, trainer={"plugins": [plugin]}), head)
+    reply = send_arrays(make_app(Overflowing, trainer={"plugins": [plugin], "limit_val_batches": 0}), head)
     torch.testing.assert_close(read_reply_weights(reply), head)  # the scaler has skipped each step
 
 
