@@ -56,7 +56,6 @@ class SentModel:
         buffer_names: Sequence[str] | None = (),
         infinite: Collection[str] | None = (),
         untrained: Mapping[str, Array] | None = None,
-        constants: Collection[str] | None = (),
     ) -> Self:
         """Return the model in the server's own record.
 
@@ -73,7 +72,7 @@ class SentModel:
                 )
         if buffer_names is None:
             buffer_names = (*STATISTICS, *find_unnamed_statistics(arrays), *find_counters(arrays))
-        if infinite is None or constants is None:
+        if infinite is None:
             infinite = list_infinite_arrays(arrays)
         weights = tuple(
             name
@@ -84,10 +83,6 @@ class SentModel:
             names = ", ".join(arrays) or "no arrays"
             raise ModelError(f"none of the arrays sent ({names}) is a floating weight. {INITIAL_MODEL_ADVICE}")
         return cls(record, arrays, weights, tuple(name for name in arrays if name not in weights), untrained or {})
-
-    @property
-    def constants(self) -> frozenset[str]:
-        return frozenset(list_infinite_arrays(self.buffer_values))
 
     @property
     def buffer_values(self) -> dict[str, NDArray[Any]]:
