@@ -145,6 +145,7 @@ class ResumableRun(Strategy):
             self._attributes = saved["strategy"]
             self._attack_state = saved.get("attack", {})
             self._run.aggregator.frozen_checksums = saved.get("metadata", {}).get(FROZEN_KEY, "")
+            self._run.aggregator.model.infinite = saved.get("infinite")
             self._restore_strategies()
             self._run.nodes.set_state(saved["kept"]["nodes"])
             self._run.restore_state(self.strategy, saved["kept"]["memory"], self.file)
@@ -280,6 +281,8 @@ class ResumableRun(Strategy):
         }
         if checksums := self._run.aggregator.frozen_checksums:
             state["metadata"] = {FROZEN_KEY: checksums}
+        if infinite := self._run.aggregator.model.infinite:
+            state["infinite"] = sorted(infinite)
         if self._discarded_rounds is not None:
             state[DISCARDED] = self._discarded_rounds
         if self._attacking_grid is not None and (attack_state := self._attacking_grid._get_attack_state()):
