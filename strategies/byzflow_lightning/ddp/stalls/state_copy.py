@@ -18,6 +18,7 @@ from byzflow.common.torch_internals import copy_tensors
 Place = tuple[Any, ...]  # the keys and indices that lead to a value
 CONSTANT_TYPES = (str, bytes, int, float, type(None), PathLike)
 MAX_SHARE_OF_FREE_MEMORY = 0.5  # a later batch may be larger than the first
+MAX_GROWTH = 1.1  # of a state that keeps its place: one that grows in each step must not move each time
 # A reader waits so long for a renewal that is under way.
 READ_ATTEMPTS = 50
 READ_PAUSE_S = 0.1
@@ -57,6 +58,7 @@ class StateCopy:
 
     def renew(self, state: Any, has_trained: bool) -> None:
         """Copy a state. The host does not wait for the device."""
+        self._versions = self._list_current_versions()
         if has_trained:
             self._place_copy(state)
         targets: dict[Place, Tensor] = {}
@@ -123,12 +125,14 @@ class StateCopy:
         if self._module is None:
             return
         size = _count_bytes(state)
-        if size <= self._placed_bytes:
+        if size <= MAX_GROWTH * self._placed_bytes:
+            return
+        if self._is_on_device:  # a new copy may not fit beside the old one, so it waits on the host for a step
+            self._is_on_device = False
             return
         self._placed_bytes = size
         free_bytes, _ = self._module.mem_get_info(self._device)
-        own_bytes = sum(target.nbytes for target in self._targets.values() if target.device == self._device)
-        self._is_on_device = size <= MAX_SHARE_OF_FREE_MEMORY * (free_bytes + own_bytes)
+        self._is_on_device = size <= MAX_SHARE_OF_FREE_MEMORY * free_bytes
 
     def _find_target(self, place: Place, tensor: Tensor) -> Tensor:
         device = self._device if self._is_on_device else torch.device("cpu")
