@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -12,7 +12,13 @@ from torch import Tensor
 from byzflow import Aggregation, Operator
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning.reducer.exchange.reduction import Reduction
-from byzflow_lightning.reducer.faults.fault_log import FaultLog, judge_ranks, simulate_ranks
+from byzflow_lightning.reducer.faults.fault_log import (
+    FaultLog,
+    judge_ranks,
+    load_evidence,
+    save_evidence,
+    simulate_ranks,
+)
 from byzflow_lightning.reducer.faults.rank_statistics import choose_sketch_width
 from byzflow_lightning.reducer.faults.reduction_monitor import (
     WEIGH_EVERY_STEPS,
@@ -64,6 +70,12 @@ class WorkerMonitor(ReductionMonitor):
         self.fault_log.step = step
         self._judge_reduction(tuple(self.ranks), Reduction(audit, None, may_overflow=has_loss_scale), "")
         self._record.add(audit)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"evidence": save_evidence(self.fault_log, self._record)}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        load_evidence(self.fault_log, state.get("evidence"), self._record)
 
     def judge(self) -> Verdict | None:
         min_ranks = 3 if self._histories is None else 2

@@ -5,14 +5,16 @@ from __future__ import annotations
 import os
 import socket
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import deepcopy
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from logging import getLogger
+from operator import add, sub
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -53,6 +55,8 @@ from byzflow_lightning.reducer.step_audit import (
     Record,
     count_excused,
     count_joint_rejections,
+    pack_record,
+    unpack_record,
 )
 
 log = getLogger("byzflow_lightning")
@@ -68,6 +72,16 @@ CHECK_DEVICE = "if this repeats, test or replace the device"
 CHECK_HOST = "read its stack in stalls.txt, and check its host, its memory and its data source"
 CHECK_SPEED = "Next: compare the batch sizes, loaders, hosts and devices. A slow rank is no suspect."
 MAX_DELAYS = 2
+RECORD_COUNTS = (
+    "steps",
+    "skipped",
+    "weighed",
+    "rejected",
+    "ignored",
+    "_excuses",
+    "_padded_steps",
+    "_padded_rejections",
+)
 TWO_RANKS = "Two ranks have no majority, so wrong labels or wrongly scaled inputs can go unnoticed: use three or more."
 
 
@@ -86,6 +100,8 @@ class FaultLog:
     _suspects: Mapping[int, int] = {}  # rank -> the step of its last fault
     _resumed_step: int | None = None  # that of the first backward pass
     _earlier_record: Record | None = None  # of the trainings before this one
+    _loaded_record: Record | None = None  # of this training's steps before a resume
+    _loaded_ranks: int | None = None  # their number in a loaded state, until the training goes on
     _clipped_steps: Mapping[int, int] = {}  # by rank
     _skip_reasons: frozenset[str] = frozenset()
     _delays: Sequence[str] = ()  # a sentence for each slow rank
@@ -114,7 +130,7 @@ class FaultLog:
 
     @property
     def step(self) -> int:
-        """Steps of the optimizer so far: `global_step` in a Trainer. Set it when a loop of your own resumes."""
+        """Steps of the optimizer so far: `global_step` in a Trainer. A loaded state sets it."""
         if self.trainer is not None:
             return int(self.trainer.global_step)
         return self._first_step + (self._counter.steps if self._counter else 0)
@@ -150,6 +166,11 @@ class FaultLog:
         """Note a backward pass, by which a loop without an optimizer counts its steps."""
         if self._counter is not None:
             self._counter.note_backward()
+        if self._loaded_ranks is not None:
+            has_other_ranks = self._loaded_ranks != len(self._places)
+            self._loaded_ranks = None
+            if has_other_ranks:
+                begin_training(self, self._earlier_record)
         if self._resumed_step is None:
             self._resumed_step = self.step
         self._failures = {
@@ -268,10 +289,6 @@ def count_suspects(fault_log: FaultLog) -> int:
     return len(fault_log._suspects)
 
 
-def list_suspects(fault_log: FaultLog) -> list[int]:
-    return list(fault_log._suspects)
-
-
 def count_unusual(fault_log: FaultLog) -> int:
     """Return the number of ranks that have recently differed, and are no suspects."""
     recent = [key for key, (step, _) in fault_log._episodes.items() if fault_log.step - step <= QUIET_STEPS]
@@ -360,6 +377,9 @@ def _withdraw_failures(fault_log: FaultLog, rank: int, counts: FailureCounts) ->
 
 def begin_training(fault_log: FaultLog, record: Record | None = None) -> None:
     """Let the verdict forget earlier trainings, such as other folds. `record` has their steps."""
+    if fault_log._loaded_ranks is not None:  # it continues a loaded one
+        return
+    fault_log._loaded_record = None
     fault_log._faults = ()
     fault_log._suspects = {}
     fault_log._episodes = {}
@@ -377,6 +397,50 @@ def begin_training(fault_log: FaultLog, record: Record | None = None) -> None:
     fault_log._ending = ""
 
 
+def save_evidence(fault_log: FaultLog, record: Record) -> dict[str, Any]:
+    """Return what the verdict has of this training, in built-in types. Only the rank that writes knows the faults."""
+    coverage = fault_log._replay_coverage
+    return {
+        "ranks": fault_log._loaded_ranks or len(fault_log._places),
+        "step": fault_log.step,
+        "first_step": fault_log._resumed_step,
+        "record": pack_record(_count_training(fault_log, record)),
+        "faults": msgspec.to_builtins(list(fault_log._faults)),
+        "counts": dict(fault_log._counts),
+        "episodes": dict(fault_log._episodes),
+        "suspects": dict(fault_log._suspects),
+        "clipped_steps": dict(fault_log._clipped_steps),
+        "skip_reasons": sorted(fault_log._skip_reasons),
+        "common_failure": fault_log._common_failure,
+        "common_rejections": dict(fault_log._common_rejections),
+        "metric_gaps": fault_log._metric_gaps,
+        "replays": coverage and asdict(coverage) | {"seeded_dtypes": sorted(coverage.seeded_dtypes)},
+    }
+
+
+def load_evidence(fault_log: FaultLog, evidence: Mapping[str, Any] | None, record: Record) -> None:
+    """Continue the verdict of `save_evidence`, unless the number of ranks has changed. `record` has other steps."""
+    if evidence is None:
+        return
+    fault_log._loaded_ranks = None
+    begin_training(fault_log, record)
+    fault_log._loaded_ranks = evidence["ranks"]
+    fault_log.step = evidence["step"]
+    fault_log._resumed_step = evidence["first_step"]
+    fault_log._loaded_record = unpack_record(evidence["record"])
+    fault_log._faults = msgspec.convert(evidence["faults"], tuple[Fault, ...])
+    fault_log._counts = Counter(evidence["counts"])
+    fault_log._episodes = dict(evidence["episodes"])
+    fault_log._suspects = dict(evidence["suspects"])
+    fault_log._clipped_steps = dict(evidence["clipped_steps"])
+    fault_log._skip_reasons = frozenset(evidence["skip_reasons"])
+    fault_log._common_failure = evidence["common_failure"]
+    fault_log._common_rejections = dict(evidence["common_rejections"])
+    fault_log._metric_gaps = evidence["metric_gaps"]
+    if replays := evidence["replays"]:
+        fault_log._replay_coverage = ReplayCoverage(**replays | {"seeded_dtypes": set(replays["seeded_dtypes"])})
+
+
 def record_ending(fault_log: FaultLog, error: BaseException | None) -> None:
     """Let the verdict tell the error or the signal that ends the training. None is for a training that goes on."""
     if error is None:
@@ -389,27 +453,26 @@ def record_ending(fault_log: FaultLog, error: BaseException | None) -> None:
         fault_log._ending = f"It was stopped by {type(error).__name__.removesuffix('Exception')}."
 
 
-def _subtract_record(record: Record, earlier: Record | None) -> Record:
-    """Return the counts of the steps after the earlier ones."""
-    if earlier is None or not 0 < earlier.steps <= record.steps:
-        return record
-    weighed = record.weighed - earlier.weighed
-    weights = {}
-    if weighed > 0:
-        for rank, weight in record.weights.items():
-            weights[rank] = (weight * record.weighed - earlier.weights.get(rank, 0.0) * earlier.weighed) / weighed
-    later = Record(
-        steps=record.steps - earlier.steps,
-        skipped=record.skipped - earlier.skipped,
-        weighed=weighed,
-        rejected=record.rejected - earlier.rejected,
-        ignored=record.ignored - earlier.ignored,
-        weights=weights,
-    )
-    later._excuses = record._excuses - earlier._excuses
-    later._padded_steps = record._padded_steps - earlier._padded_steps
-    later._padded_rejections = record._padded_rejections - earlier._padded_rejections
-    return later
+def _count_training(fault_log: FaultLog, record: Record) -> Record:
+    """Return the counts of this training: without the earlier ones of `record`, and with those before a resume."""
+    earlier = fault_log._earlier_record
+    if earlier is not None and 0 < earlier.steps <= record.steps:
+        record = _combine_records(record, earlier, sub)
+    if fault_log._loaded_record is not None:
+        record = _combine_records(record, fault_log._loaded_record, add)
+    return record
+
+
+def _combine_records(first: Record, second: Record, combine: Callable[[Any, Any], Any]) -> Record:
+    """Return the sum or the difference of two records."""
+    record = Record()
+    for name in RECORD_COUNTS:
+        setattr(record, name, combine(getattr(first, name), getattr(second, name)))
+    if record.weighed > 0:
+        for rank in first.weights | second.weights:
+            totals = [part.weights.get(rank, 0.0) * part.weighed for part in (first, second)]
+            record.weights[rank] = combine(*totals) / record.weighed
+    return record
 
 
 def keep_spawned_verdict(fault_log: FaultLog, verdict: Verdict | None) -> None:
@@ -428,7 +491,7 @@ def judge_ranks(
 
     `jumps` has the evidence of jumps that are not reported yet, by rank.
     """
-    record = _subtract_record(record, fault_log._earlier_record)
+    record = _count_training(fault_log, record)
     if not (fault_log.is_writer and (record.steps or fault_log._faults)):
         return None if fault_log._places else fault_log._spawned_verdict
     excuses = {reason: count_excused(record, reason) for _, reason in record._excuses}
