@@ -1,0 +1,84 @@
+"""Gradients that are identical on all ranks, so that the aggregator has nothing to compare.
+
+That is harmless if autograd has computed the same on each rank. Otherwise the program has combined them itself.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from byzflow.common.torch_internals import register_first_hook
+from byzflow.errors import SpecError
+from byzflow.rows import Rows
+from byzflow_lightning.reducer.gathers import gather_on_host
+
+CHECK_EVERY = 50  # reductions: a program may begin to average after a warm-up
+CHECKS_IN_A_ROW = 4  # each optimizer of a step has a reduction
+NOTHING_COMPARED = "Their gradients were identical, so nothing could be compared."
+ALREADY_AVERAGED = (
+    "the program has already averaged the ranks' gradients, so a faulty rank would reach the model: remove its own "
+    "all_reduce or all_gather of gradients, with the division by the number of ranks, and byzflow aggregates them"
+)
+
+
+class EqualGradients:
+    """Checks the reductions of one group of ranks: each while the gradients are identical, and else a few."""
+
+    def __init__(self) -> None:
+        self.has_differed = False
+        self._reductions = 0
+        self._differs = self._has_values = False  # in this rank's shard of this reduction
+        self._hooks: dict[Tensor, Any] = {}  # on the parameters whose last gradients were identical
+        self._sums: dict[Tensor, float] = defaultdict(float)  # of what autograd has computed for them since
+
+    def _is_due(self) -> bool:
+        return not self.has_differed or bool(self._hooks) or self._reductions % CHECK_EVERY < CHECKS_IN_A_ROW
+
+    def compare_rows(self, rows: Any, rejected: Collection[int]) -> None:
+        if self._differs or not self._is_due():
+            return
+        first, *others = (leaves for row, leaves in enumerate(Rows.of(rows).sources) if row not in rejected)
+        self._differs = not others or not all(all(map(torch.equal, first, other)) for other in others)
+        if not self._differs:
+            self._has_values = self._has_values or any(map(_has_magnitudes, first))
+
+    def end_reduction(self, parameters: Collection[Tensor], f: int, group: Any, device: torch.device) -> None:
+        """Raise SpecError if different gradients have become identical. Every rank must call this."""
+        is_due = self._is_due()
+        self._reductions += 1
+        if not is_due:
+            return
+        own = [self._differs, self._has_values, sum(self._sums.pop(parameter, 0.0) for parameter in parameters)]
+        self._differs = self._has_values = False
+        differs, has_values, sums = gather_on_host(
+            torch.tensor(own, dtype=torch.float64, device="cpu"), group, device
+        ).T
+        self.has_differed |= bool(differs.any())
+        is_equal = not differs.any() and int(has_values.count_nonzero()) > f
+        if is_equal and len(sums.unique()) > f + 1:  # f ranks can add only f sums to that of the others
+            raise SpecError(ALREADY_AVERAGED)
+        for parameter in parameters:
+            if parameter in self._hooks:
+                self._hooks.pop(parameter).remove()
+            if is_equal and parameter.requires_grad:
+                self._hooks[parameter] = register_first_hook(parameter, partial(self._add_gradient, parameter))
+
+    def _add_gradient(self, parameter: Tensor, gradient: Tensor | None) -> None:
+        """Autograd calls this also in `torch.autograd.grad`, and before the program's own hooks."""
+        unwrap = getattr(torch.func, "debug_unwrap", torch.as_tensor)  # of a Jacobian's `vmap`, from torch 2.7 on
+        if gradient is not None:
+            with suppress(RuntimeError):  # other batched gradients cannot be read
+                self._sums[parameter] += float(unwrap(gradient).detach().abs().sum(dtype=torch.float32))
+
+
+def _has_magnitudes(values: Tensor) -> bool:
+    """Return whether the values are more than zeros and signs, which clipping can make of different gradients."""
+    magnitudes = values[values != 0].abs()
+    return bool((magnitudes != magnitudes[:1]).any())
