@@ -20,15 +20,13 @@ from byzflow.layout import create_on_cpu
 from byzflow.learning.datasets import Split, attach_people, mark_groups_as_files
 from byzflow.learning.description.encoding import (
     Findings,
-    as_numbers,
     encode_inputs,
     encode_labels,
-    match_columns,
     suggest_columns,
 )
 from byzflow.learning.description.inference import Task, describe_file
-from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units
-from byzflow.learning.description.schema import Description, Input, Label, fold_name, join_words
+from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units, measure_sites
+from byzflow.learning.description.schema import Description, fold_name, join_words
 from byzflow.learning.description.screening import (
     Screen,
     ask_for_person,
@@ -36,7 +34,7 @@ from byzflow.learning.description.screening import (
     format_disclosure,
     format_warnings,
 )
-from byzflow.learning.description.site_tables import describe_sites, has_sites, name_groups
+from byzflow.learning.description.site_tables import MAX_SITES, describe_sites, has_sites, name_groups
 from byzflow.learning.person_split import Indices, count_shared_people, number_people, split_by_person
 from byzflow.learning.readers.columns import format_reason
 from byzflow.learning.readers.dispatch import read_samples
@@ -45,7 +43,6 @@ from byzflow.learning.samples import EACH_ROW, Numbers, ReadOptions, Samples, Wo
 log = logging.getLogger("byzflow.data")
 MAX_SHOWN_COLUMNS = 40
 MAX_SHOWN_CLASSES = 20
-MAX_COMPARED_SITES = 100
 FAR_MAGNITUDE = 10.0
 
 
@@ -85,7 +82,7 @@ def read_raw(path: Path, options: ReadOptions) -> tuple[Samples, Samples | None]
     if samples.array is not None and (options.person or options.inputs is not None):
         key = "data.person" if options.person else "data.inputs"
         raise DataError(f"{path} has images or arrays, and {key} names columns of a table: remove this key")
-    if options.needs_person and not options.person and samples.array is None and len(samples):
+    if options.is_strict and not options.person and samples.array is None and len(samples):
         raise DataError(f"{path}: {ask_for_person(samples)}")
     return as_table(samples), None if test is None else as_table(test)
 
@@ -150,6 +147,7 @@ def _read_cached(
             rows, test_rows = _split_samples(samples, held_people, seed, 0 if is_tiny_site else test_share)
         else:
             rows, test_rows = np.arange(len(samples)), np.arange(len(test))
+        is_inferred = description is None
         if description is None:
             check_excluded(path, samples, options)
             if samples.pooled_file:
@@ -165,7 +163,8 @@ def _read_cached(
     if test is not None:
         _warn_of_people_in_test_files(path, options)
     elif people is not None and np.isin(people[test_rows], people[rows]).any():
-        _warn_of_people_in_both_sets(path, options)
+        step = 'start a new run with data.split = "person"' if options.splits_rows else "a site needs two people"
+        _warn_once(f"{path}: the same people are in the training and test sets, so metrics may be too good: {step}")
     for name, count in test_findings.missing.items():
         findings.missing[name] += count
     labels = torch.cat([y, test_y])
@@ -175,11 +174,8 @@ def _read_cached(
     if description.columns:
         lines.append(f"model files and checkpoints store {format_disclosure(description)}")
     groups = _encode_groups(path, samples, rows, test_samples, test_rows, options)
-    if groups and samples.array is None and len(groups["group_names"]) <= MAX_COMPARED_SITES:
-        sites = Words(groups["groups"].numpy(), tuple(f"site {name}" for name in groups["group_names"]))
-        for line in _list_odd_sites(description, samples, rows, y.numpy(), sites, options.min_rows):
-            _warn_once(f"{path}: {line}")
     split = _make_split(description, (x, y), (test_x, test_y), told="\n".join(lines), **groups)
+    _check_odd_sites(path, split, samples, rows, options.min_rows, refuses=is_inferred and options.is_strict)
     if samples.are_groups_files:
         split = mark_groups_as_files(split)
     return split if held_people is None else attach_people(split, held_people[rows])
@@ -195,13 +191,6 @@ def _split_samples(samples: Samples, people: Indices | None, seed: int, share: f
     if samples.groups is not None and share < 1:
         return _keep_training_rows_of_sites(samples.groups, rows, test_rows)
     return rows, test_rows
-
-
-def _warn_of_people_in_both_sets(path: Path, options: ReadOptions) -> None:
-    step = "a site needs two people to test on one of them"
-    if options.splits_rows:
-        step = 'start a new run with data.split = "person" to test on other people'
-    _warn_once(f"{path}: the same people are in the training and test sets, so metrics may be too good: {step}")
 
 
 def _warn_of_people_in_test_files(path: Path, options: ReadOptions) -> None:
@@ -232,7 +221,7 @@ def _infer_description(
         description, warnings = describe_sites(samples, test, rows, task, options, sorts_words=not scales_words)
     else:
         screen = Screen(samples, options)
-        description = describe_file(samples, test, rows, task, options.missing_everywhere, options.min_rows, screen)
+        description = describe_file(samples, test, rows, task, screen)
         warnings = [*format_warnings(screen.list_warned())]
     check_headers(samples, description, options, [name for name, _ in options.kinds])
     for line in warnings:
@@ -250,7 +239,7 @@ def _keep_training_rows_of_sites(
     """Return the split, in which a tiny site trains on its rows if the test would take them all."""
     names, codes = np.unique(groups, return_inverse=True)
     is_lost = ~np.isin(codes[test_rows], codes[rows])
-    if len(names) > MAX_COMPARED_SITES or is_lost.all():
+    if len(names) > MAX_SITES or is_lost.all():
         return rows, test_rows
     return np.concatenate([rows, test_rows[is_lost]]), test_rows[~is_lost]
 
@@ -292,22 +281,23 @@ def _join_shown_words(words: Sequence[str], common: Sequence[str]) -> str:
     return join_words([*shown, f"({len(words) - len(shown):,} not shown)"][: len(words)])
 
 
-def _list_odd_sites(
-    description: Description, samples: Samples, rows: NDArray[Any], y: NDArray[Any], sites: Words, min_rows: int
-) -> Iterator[str]:
-    """Yield a line for each odd site. `y` and `sites` have the label and the site of each of the `rows`."""
-    label, parts = description.label, {site: np.flatnonzero(sites.codes == i) for i, site in enumerate(sites.words)}
-    if label.classes:
-        yield from list_odd_classes({site: [label.classes[i] for i in np.unique(y[at])] for site, at in parts.items()})
-    columns = {**match_columns(description.columns, samples.columns), label.name: samples.labels}
-    specs: list[Label | Input] = [label, *description.columns]
-    for spec in specs:
-        if spec.scale and isinstance(column := columns.get(spec.name), Numbers):
-            values = as_numbers(spec.name, column, spec.missing)[rows]
-            cells = {site: values[at][~np.isnan(values[at])] for site, at in parts.items()}
-            yield from list_odd_units(
-                spec.name, {site: (v.mean(), v.std()) for site, v in cells.items() if len(v) >= min_rows}
+def _check_odd_sites(path: Path, split: Split, samples: Samples, rows: Indices, min_rows: int, refuses: bool) -> None:
+    """Warn of sites with other classes or units. If it `refuses`, raises DataError for a unit that spoils a scale."""
+    description = split.description
+    if description is None or split.groups is None or description.array or len(split.group_names) > MAX_SITES:
+        return
+    sites = Words(split.groups.numpy(), tuple(f"site {name}" for name in split.group_names))
+    if classes := description.label.classes:
+        by_site = {site: np.unique(split.train_y.numpy()[sites.codes == code]) for code, site in enumerate(sites.words)}
+        for line in list_odd_classes({site: [classes[i] for i in labels] for site, labels in by_site.items()}):
+            _warn_once(f"{path}: {line}")
+    for odd in list_odd_units(measure_sites(description, samples, rows, sites, min_rows)):
+        if odd.spoils_scale and refuses:  # a trimmed scale would harm a healthy site with large values
+            raise DataError(
+                f"{path}: {odd.finding} for all sites: correct the unit; or if the values are right, declare the "
+                'scales: run `byzflow describe CONFIG -o data.toml`, and set data.description = "data.toml"'
             )
+        _warn_once(f"{path}: {odd.finding}: check the unit")
 
 
 @lru_cache(maxsize=8)

@@ -137,8 +137,8 @@ class ReadOptions:
     """For prediction: name, centre and scale of each column of numbers. They stand in for an unknown decimal mark."""
     splits_rows: bool = False
     """Whether single rows are held out for the test, although a column identifies the person."""
-    needs_person: bool = False
-    """Whether a table is refused without `person`."""
+    is_strict: bool = False
+    """Whether a table is refused without `person`, or if one site's unit spoils an inferred scale."""
     encoding: str = ""
     """The encoding of text tables. Default: UTF-8."""
     test_files: bool | None = None

@@ -167,14 +167,13 @@ def _keep_people(plan: Plan, stored_ids: Collection[str]) -> Plan:
 
 
 def _keep_person(run: PlannedRun) -> PlannedRun:
-    from byzflow.learning.samples import EACH_ROW
     from byzflow.upgrade.people import find_person
 
     data = run.config.data
     person = find_person(run.config)[0] if data.person is None else None
     if person is None:
         return run
-    config = replace_keys(run.config, "data", person=person, split="rows" if person == EACH_ROW else data.split)
+    config = replace_keys(run.config, "data", person=person, split="rows" if person == "row" else data.split)
     return _PinnedRun(run.point, config, run.auto, run.exchange_source, run.id)
 
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
+from statistics import median
 
-from byzflow.common.metric_names import RECALL, hides_rare_classes
-from byzflow.verdicts.rounds import SOLVER_CONVERGED, Round
+from byzflow.common.metric_names import MAX_RECALLS, RECALL, hides_rare_classes
+from byzflow.common.name_lists import join_names
+from byzflow.verdicts.rounds import MAX_NAMES, SOLVER_CONVERGED, Round
 
 MIN_TREND_ROUNDS = 10
 MIN_TREND_LOSSES = 4  # finite ones, in those rounds
@@ -20,12 +22,17 @@ MIN_R2 = -1e6
 MAX_UNTRAINED_LOSS = 10.0
 MAX_SLOW_DECLINE = 0.05
 MIN_GAIN_OVER_CHANCE = 0.02
-MIN_AUC_ERRORS = 3.0
 # Above this AUC, a model that predicts one class has still learned. A small site often passes it by chance.
 MIN_RANKING_AUC = 0.6
 MIN_SITE_SAMPLES = 20
 MIN_RANKING_SAMPLES = 100
-MAX_SHARE_OF_CHANCE = 0.8
+# A site's skill is 0.5 for guessing. So much less, or so many standard errors less, is clearly worse.
+MIN_SKILL_GAP = 0.1
+MIN_SKILL_ERRORS = 3.0
+PRIOR_SAMPLES = 5
+# The error rates of healthy sites differ by about so much, beside chance.
+ERROR_RATE_SLACK = 0.01
+MAX_MISSED_RECALL = 0.05
 # A constant prediction has 0.
 MAX_SITE_R2 = -0.5
 
@@ -42,9 +49,18 @@ def select_kept_rounds(rounds: Sequence[Round], kept_round: int | None) -> Seque
 def judge_training(rounds: Sequence[Round], has_suspects: bool, kept_round: int | None = None) -> dict[str, str]:
     """Return a sentence with the next step for each state of the training that holds; see `Verdict.training`.
 
-    A run without metrics has no state, and "diverged" excludes all others. "constant" and "missed class" describe the
-    model after `kept_round`, by default the last one.
+    "constant" and "missed class" describe the model after `kept_round`, by default the last one.
     """
+    states = _judge_model(rounds, has_suspects, kept_round)
+    findings = next((round.basis["units"] for round in reversed(rounds) if "units" in round.basis), [])
+    if findings:
+        step = "correct the unit and train again; or if the values are right, declare the scales in data.description"
+        states["units"] = f"By the column summaries, {'; '.join(findings)}. Next: {step}."
+    return states
+
+
+def _judge_model(rounds: Sequence[Round], has_suspects: bool, kept_round: int | None) -> dict[str, str]:
+    """A run without metrics has no state, and "diverged" excludes all others."""
     evaluated = [round.metrics for round in rounds if round.metrics]
     if not evaluated:
         return {}
@@ -69,11 +85,13 @@ def judge_training(rounds: Sequence[Round], has_suspects: bool, kept_round: int 
         is_early = len(rounds) < MIN_TREND_ROUNDS and losses[-1] <= losses[0]
     constant_evidence = _describe_constant_model(model_metrics)
     recalls = _select_recalls(model_metrics)
-    if constant_evidence and not _serves_other_sites(kept_rounds) and not _ranks_at_most_sites(kept_rounds):
+    if constant_evidence and not _serves_most_sites(kept_rounds):
         may_need_rounds = decline or is_early
         if may_need_rounds and not has_suspects:
             remedy = "raise federation.rounds"
         states["constant"] = f"The model is no better than a constant: {constant_evidence}. Next: {remedy}."
+    elif missed := _describe_missed_classes(model_metrics, _get_last_sites(kept_rounds)):
+        states["missed class"] = missed
     elif hides_rare_classes(model_metrics) and not decline and recalls:
         worst = min(recalls, key=recalls.__getitem__)
         finding = f'The model finds {recalls[worst]:.0%} of class "{worst}", which the accuracy hides.'
@@ -82,6 +100,25 @@ def judge_training(rounds: Sequence[Round], has_suspects: bool, kept_round: int 
         finding = f"the loss fell by {decline:.1%} since round {decline_start}"
         states["improving"] = f"The model is still improving: {finding}. Next: raise federation.rounds."
     return states
+
+
+def _describe_missed_classes(metrics: Mapping[str, float], sites: Mapping[str, Mapping[str, float]]) -> str:
+    """Return the classes that the model finds nowhere, each with its sites, and the next step; or "".
+
+    The overall metrics may lack a class of few sites, so those of the sites count too.
+    """
+    recalls = {site: _select_recalls(own) for site, own in sites.items()}
+    all_recalls = [_select_recalls(metrics), *recalls.values()]
+    findings = []
+    for name in dict.fromkeys(name for own in all_recalls for name in own):
+        if all(own.get(name, 0.0) < MAX_MISSED_RECALL for own in all_recalls):
+            holders = [site for site, own in recalls.items() if name in own]
+            where = "most sites" if 2 * len(holders) > len(sites) else join_names(holders, MAX_NAMES)
+            findings.append(f'"{name}" (at {where})' if holders else f'"{name}"')
+    if not findings:
+        return ""
+    step = "if it is rare, set training.class_weights; if few sites have it, check them, and trust them or set f = 0"
+    return f"The model finds under {MAX_MISSED_RECALL:.0%} of class {join_names(findings, MAX_RECALLS)}. Next: {step}."
 
 
 def _choose_remedy(losses: Sequence[float], has_solver: bool, has_suspects: bool) -> str:
@@ -132,10 +169,13 @@ def describe_badly_served(rounds: Sequence[Round]) -> dict[str, str]:
     If that holds for most sites, the model is at fault, and no site is named.
     """
     sites = _get_last_sites(rounds)
+    classes = len({name for metrics in sites.values() for name in _select_recalls(metrics)})
+    error_rates = [1 - metrics["accuracy"] for metrics in sites.values() if 0 <= metrics.get("accuracy", -1) <= 1]
+    usual_error_rate = median(error_rates or [0.0])
     evidence = {}
     for name, metrics in sites.items():
         if metrics.get("samples", 0) >= MIN_SITE_SAMPLES:
-            text = _describe_worse_model(metrics)
+            text = _describe_worse_model(metrics, classes, usual_error_rate)
             if text:
                 evidence[name] = f"the model is worse than a constant on its test data: {text}"
     return evidence if 2 * len(evidence) <= len(sites) else {}
@@ -145,55 +185,47 @@ def _get_last_sites(rounds: Sequence[Round]) -> Mapping[str, Mapping[str, float]
     return next((round.sites for round in reversed(rounds) if round.sites), {})
 
 
-def _serves_other_sites(rounds: Sequence[Round]) -> bool:
-    """Return whether some sites are served badly, while the model beats a constant at most other sites.
-
-    Poor metrics of the whole run then come from those sites, and not from the model.
-    """
+def _serves_most_sites(rounds: Sequence[Round]) -> bool:
+    """Return whether the model beats a constant at most sites, so that poor overall metrics come from the others."""
     badly_served = describe_badly_served(rounds)
-    if not badly_served:
-        return False
     others = [metrics for name, metrics in _get_last_sites(rounds).items() if name not in badly_served]
-    num_served = sum(not _describe_constant_model(metrics) for metrics in others)
-    return 2 * num_served > len(others)
+    served = [metrics for metrics in others if not _describe_constant_model(metrics)]
+    if not badly_served:  # a site with other class shares also lowers the pooled AUC, but so does chance
+        served = [metrics for metrics in served if metrics.get("samples", 0) >= MIN_RANKING_SAMPLES]
+        served = [metrics for metrics in served if metrics.get("auc", 0.0) > MIN_RANKING_AUC]
+    return 2 * len(served) > len(others)
 
 
-def _ranks_at_most_sites(rounds: Sequence[Round]) -> bool:
-    """Return whether the model is useful at most sites. One site with other class frequencies lowers the pooled AUC."""
-    sites = _get_last_sites(rounds).values()
-    large = [metrics for metrics in sites if metrics.get("samples", 0) >= MIN_RANKING_SAMPLES]
-    ranked = [metrics for metrics in large if metrics.get("auc", 0.0) > MIN_RANKING_AUC]
-    return 2 * sum(not _describe_constant_model(metrics) for metrics in ranked) > len(sites)
+def _describe_worse_model(metrics: Mapping[str, float], classes: int, usual_error_rate: float) -> str:
+    """Return the evidence that the model is clearly worse than guessing among the `classes` of all sites, or "".
 
-
-def _describe_worse_model(metrics: Mapping[str, float]) -> str:
-    """Return the evidence that the model is clearly worse than one fixed prediction, or ""."""
-    classes = len(_select_recalls(metrics))
-    is_below_chance = classes > 1 and metrics.get("balanced_accuracy", 1.0) * classes < MAX_SHARE_OF_CHANCE
-    if is_below_chance or metrics.get("r2", 1.0) < MAX_SITE_R2:
-        return _describe_constant_model(metrics)
-    if classes == 2 and metrics.get("auc", 1.0) < 0.5 - MIN_AUC_ERRORS * _estimate_auc_error(metrics):
-        return f"its AUC is {metrics['auc']:.2f}, and a constant has 0.5"
-    # More classes give no standard error of the AUC. A low accuracy alone may only show other class frequencies.
-    accuracy = metrics.get("accuracy", 1.0)
-    auc = metrics.get("auc", 1.0)
-    if classes > 2 and accuracy * classes < MAX_SHARE_OF_CHANCE and auc < 0.5:
-        return f"its accuracy is {accuracy:.2f} and its AUC {auc:.2f}, and guessing has {1 / classes:.2f} and 0.5"
-    return ""
-
-
-def _estimate_auc_error(metrics: Mapping[str, float]) -> float:
-    """Return the standard error of the AUC of a random ranking, for two classes; Inf if their shares are not known.
-
-    The accuracy is the mean of both recalls, weighted by the shares of the classes. So it gives these shares.
+    The AUC and the balanced accuracy do not depend on a site's class shares, but need samples of both outcomes. With
+    few of them, the skill is drawn to a prior. That is the accuracy if it mirrors the error rate of the usual site, as
+    it does with swapped labels. Any other low accuracy may only show other class shares.
     """
-    first_recall, second_recall = _select_recalls(metrics).values()
-    if first_recall == second_recall:
-        return math.inf
-    share = (metrics.get("accuracy", math.nan) - second_recall) / (first_recall - second_recall)
-    if not 0 < share < 1:
-        return math.inf
-    return 1 / math.sqrt(12 * metrics["samples"] * share * (1 - share))
+    if metrics.get("r2", 1.0) < MAX_SITE_R2:
+        return _describe_constant_model(metrics)
+    accuracy = metrics.get("accuracy", math.nan)
+    if classes < 2 or not 0 <= accuracy <= 1:
+        return ""
+    scores = {"accuracy": (accuracy, 1 / classes)}  # each with its value for guessing
+    own_classes = len(_select_recalls(metrics))
+    if own_classes > 1 and "balanced_accuracy" in metrics:
+        scores["balanced accuracy"] = metrics["balanced_accuracy"], 1 / own_classes
+    if "auc" in metrics:
+        scores["AUC"] = metrics["auc"], 0.5
+    by_accuracy, *by_class = (min(1.0, 0.5 * value / guess) for value, guess in scores.values())
+    clearest = max(by_class, key=lambda skill: abs(skill - 0.5), default=0.5)
+    samples = metrics["samples"]
+    slack = MIN_SKILL_ERRORS * math.sqrt(usual_error_rate * (1 - usual_error_rate) / samples) + ERROR_RATE_SLACK
+    is_mirrored = usual_error_rate / (classes - 1) - slack <= accuracy <= usual_error_rate + slack
+    prior = by_accuracy if is_mirrored else max(by_accuracy, 0.5)
+    rarer = samples * min(accuracy, 1 - accuracy)  # for a constant model, the samples of the rarer class
+    skill = (rarer * clearest + PRIOR_SAMPLES * prior) / (rarer + PRIOR_SAMPLES)
+    error = 1 / math.sqrt(12 * max(1.0, rarer * max(accuracy, 1 - accuracy)))  # of the AUC of a random ranking
+    if not skill < 0.5 - min(MIN_SKILL_GAP, MIN_SKILL_ERRORS * error):
+        return ""
+    return ", ".join(f"{name} {value:.2f} (guessing: {guess:.2f})" for name, (value, guess) in scores.items())
 
 
 def _is_falling_slowly(losses: Sequence[float]) -> bool:

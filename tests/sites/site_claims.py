@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from byzflow.learning.description.inference import describe_site
 from byzflow.learning.description.schema import Description, Input
-from byzflow.learning.samples import Numbers, Samples, Words
+from byzflow.learning.description.screening import Screen
+from byzflow.learning.samples import Numbers, ReadOptions, Samples, Words
 
 Row = dict[str, Any]
 COLUMNS = ("age", "pulse", "smoker", "ward")
@@ -39,7 +40,8 @@ def as_samples(rows: list[Row], names: Any = COLUMNS) -> Samples:
 
 
 def describe_rows(rows: list[Row], names: Any = COLUMNS) -> Description:
-    return describe_site(as_samples(rows, names), None, None)
+    samples = as_samples(rows, names)
+    return describe_site(samples, None, None, Screen(samples, ReadOptions()))
 
 
 def replace_column(description: Description, name: str, **fields: Any) -> Description:

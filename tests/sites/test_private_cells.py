@@ -1,4 +1,4 @@
-"""Ids, free text and the values of few rows reach no other node, no log and no file. Odd sites are named."""
+"""Ids, free text and the values of few rows reach no other node, no log and no file."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from byzflow.errors import DataError, SpecError
 from byzflow.federation.processes import description_agreement
 from byzflow.learning import load_model
 from byzflow.learning.description.claims import merge_claims
-from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units
 from byzflow.transport.socket_link import SocketLink
 from tests.sites.site_files import (
     PERSON,
@@ -175,39 +174,3 @@ def test_whole_prices_need_the_task_and_numbered_classes_do_not(tmp_path: Path) 
 
 def test_describe_says_that_a_file_has_no_rows() -> None:
     assert "names_alone.csv has no rows" in invoke_with_site_config("describe", SITES_FOLDER / "names_alone.csv").output
-
-
-@pytest.mark.medium
-def test_run_and_node_name_the_site_with_another_unit_or_other_classes(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    odd = {"glucose": lambda row: 18 * (4 + row % 7 / 2), "outcome": lambda row: row % 2}
-    usual = {"glucose": lambda row: 4 + row % 7 / 2}
-    files = [write_site_csv(tmp_path / "data" / f"{name}.csv", 40, **(odd if name == "c" else usual)) for name in "abc"]
-    load_split(load_site_config(files[0].parent, "data.partition=column:file"))
-    sites = SiteRun(tmp_path, *SETTINGS)
-    sites.run({"server": "nowhere.csv", **dict(enumerate(files))})
-    for site, lines in (("site c", caplog.messages), ("node 2", sites.lines["server"])):
-        for finding in ("in column glucose", "shares no class"):
-            assert [site in line for line in lines if finding in line] == [True]
-
-
-@pytest.mark.parametrize(
-    ("usual", "own", "is_odd"),
-    [
-        ((75, 14), (165, 30), True),  # pounds
-        ((170, 9), (1.7, 0.1), True),  # metres
-        ((37, 0.6), (98.6, 1.1), True),  # Fahrenheit
-        ((38, 12), (81, 7), False),  # older patients
-        ((55, 15), (8, 4), False),  # children
-        ((0.05, 0.22), (0.4, 0.49), False),  # a flag
-        ((0.01, 1), (0.9, 1), False),  # a centred score
-    ],
-)
-def test_a_unit_differs_from_a_population(usual: Any, own: Any, is_odd: bool) -> None:
-    assert len([*list_odd_units("x", {"a": usual, "b": usual, "c": own})]) == is_odd
-
-
-@pytest.mark.parametrize("own", [["yes"], ["severe"], ["(rare)", "(rare)"], ["No", "Yes"]])
-def test_a_site_with_few_classes_is_not_odd(own: list[str]) -> None:
-    assert not [*list_odd_classes({"a": ["no", "yes"], "b": ["no", "yes"], "c": own})]

@@ -204,16 +204,51 @@ def test_a_site_is_named_where_the_model_is_worse_than_a_constant(south, east, p
     assert ("check the labels" in verdict.advice) == bool(participants)
 
 
+def make_metrics_of_a_rare_outcome(share, auc):
+    """The model always predicts "no", and this share of the site's labels is "yes"."""
+    metrics = {"samples": 250, "accuracy": 1 - share, "recall/yes": 0.0}
+    if share == 1:
+        return metrics | {"balanced_accuracy": 0.0}
+    return metrics | {"balanced_accuracy": 0.5, "auc": auc, "recall/no": 1.0}
+
+
+@pytest.mark.parametrize(
+    ("share", "auc", "is_named"),
+    [
+        (0.984, 0.35, True),
+        (0.984, 0.6, True),
+        (1, None, True),
+        (0.7, 0.3, True),
+        (0.02, 0.2, False),
+        (0.7, 0.65, False),
+        (0.9, 0.65, False),
+        (0.9, 0.45, False),
+    ],
+)
+def test_a_swapped_rare_outcome_is_named_and_other_class_shares_are_not(share, auc, is_named):
+    healthy = make_metrics_of_a_rare_outcome(0.016, 0.65)
+    sites = {"north": healthy, "south": healthy, "east": make_metrics_of_a_rare_outcome(share, auc)}
+    verdict = judge_rounds([Round(1, list(sites), sites=sites)])
+    assert [finding.participant for finding in verdict.findings] == (["east"] if is_named else [])
+
+
+def test_a_class_that_only_one_site_reports_is_shown_if_the_model_misses_it():
+    healthy = make_site_metrics(0.9)
+    sites = {"north": healthy, "south": healthy, "east": healthy | {"recall/burn": 0.0}}
+    verdict = judge_rounds([Round(1, list(sites), sites=sites, metrics=healthy | {"loss": 0.3})])
+    assert '"burn" (at east)' in verdict.training["missed class"]
+
+
 def test_the_model_is_judged_in_the_round_that_its_file_holds():
     rounds = [Round(k, NAMES, metrics={"r2": r2, "loss": 1 - r2}) for k, r2 in enumerate([0.1, 0.3, -0.2], 1)]
     assert "constant" in judge_rounds(rounds).training
     assert "constant" not in judge_rounds(rounds, kept_round=2).training
 
 
-@pytest.mark.parametrize(("samples", "participants"), [(300, ["east"]), (30, [])])
-def test_a_reversed_ranking_is_named_if_chance_cannot_explain_it(samples, participants):
+@pytest.mark.parametrize(("samples", "accuracy", "participants"), [(300, 0.14, ["east"]), (30, 0.86, [])])
+def test_a_reversed_ranking_is_named_if_chance_cannot_explain_it(samples, accuracy, participants):
     usual = CHANCE_METRICS | {"samples": samples, "accuracy": 0.86, "auc": 0.73}
-    sites = {"north": usual, "south": usual, "east": usual | {"accuracy": 0.14, "auc": 0.27}}
+    sites = {"north": usual, "south": usual, "east": usual | {"accuracy": accuracy, "auc": 0.27}}
     verdict = judge_rounds([Round(1, NAMES, metrics=CHANCE_METRICS | {"loss": 1.0}, sites=sites)])
     assert [finding.participant for finding in verdict.findings] == participants
     assert ("constant" in verdict.training) == (not participants)

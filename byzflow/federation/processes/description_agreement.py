@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -21,13 +21,14 @@ from byzflow.errors import ActorError, CutShort, DataError, FederationError, Quo
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import NodeProcess, Outcome, format_dial_hints
 from byzflow.learning.description.claims import format_claim, list_disputes, merge_claims
-from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units
+from byzflow.learning.description.odd_sites import Moments, list_odd_classes, list_odd_units
 from byzflow.learning.description.schema import RARE, Description, Input, Label, fold_name, fold_word, join_words
 from byzflow.learning.description.screening import FEW_PEOPLE_REASON
 from byzflow.peers.network.description_frames import MAX_BYTES, check_bytes, pack_bytes, unpack_bytes
 from byzflow.peers.network.messages import SERVER, NodeId
 from byzflow.peers.network.protocol import Check
 from byzflow.peers.network.tcp import Handler
+from byzflow.records.record import Basis
 from byzflow.topology.topology import Topology
 from byzflow.transport.hub import HANDSHAKE_TIMEOUT_S, MAX_BACKOFF_S
 
@@ -36,6 +37,7 @@ FLUSH_S = 2.0
 HAND_OVER_S = MAX_BACKOFF_S + HANDSHAKE_TIMEOUT_S
 SEND_INTERVAL_S = 0.1  # claims that arrive together are passed on together
 MAX_CLAIM_BYTES = MAX_BYTES // 4
+MAX_NAMED_COLUMNS = 3
 MakeProcess = Callable[..., NodeProcess]
 
 
@@ -60,6 +62,7 @@ class Agreement(NodeProcess):
             self.say(f"will send: {line}")
         self._claims: dict[NodeId, bytes] = {}
         self._reported: dict[NodeId, bytes] = {}  # the descriptions with which other nodes have begun
+        self._spoilt_scales: list[str] = []
         self.network.on_description = self._handle_description
 
     async def run(self) -> Outcome:
@@ -82,7 +85,10 @@ class Agreement(NodeProcess):
                 await asyncio.gather(agreeing, refused, return_exceptions=True)
         assert description is not None
         self.say(f"the data schema is {description.digest()}")
-        return self._make_process(self._pending.deploy(description), self.id, **self._options)
+        successor = self._make_process(self._pending.deploy(description), self.id, **self._options)
+        if self._spoilt_scales:  # a site's claim must not end the run, so the verdict names it
+            successor.basis = Basis(units=self._spoilt_scales[:MAX_NAMED_COLUMNS])
+        return successor
 
     async def _agree_on_description(self) -> Description:
         raise NotImplementedError
@@ -140,8 +146,13 @@ class Agreement(NodeProcess):
         for node in (node for node in nodes if node in claims):
             for difference in _list_differences(claims[node], description):
                 self.warn(f"node {node} {difference}")
-        for line in _list_odd_sites({f"node {node}": claims[node] for node in nodes if node in claims}):
+        by_site = {f"node {node}": claims[node] for node in nodes if node in claims}
+        for line in list_odd_classes({site: claim.label.classes for site, claim in by_site.items()}):
             self.warn(line)
+        for odd in list_odd_units(_collect_moments(by_site, description)):
+            self.warn(f"{odd.finding}: check the unit")
+            if odd.spoils_scale:
+                self._spoilt_scales.append(odd.finding)
         return description
 
     def _decide_description(self, claims: list[Description], trusted_classes: list[str]) -> Description:
@@ -299,15 +310,16 @@ def _can_propagate_claims(graph: Topology, origins: Iterable[NodeId], needed: in
     return True
 
 
-def _list_odd_sites(claims: dict[str, Description]) -> Iterator[str]:
-    yield from list_odd_classes({site: claim.label.classes for site, claim in claims.items()})
-    moments: dict[str, dict[str, tuple[float, float]]] = {}
+def _collect_moments(claims: dict[str, Description], description: Description) -> dict[str, dict[str, Moments]]:
+    """Return the claimed moments by column and site, for the columns of the description."""
+    names = {fold_name(name): name for name in (description.label.name, *(c.name for c in description.columns))}
+    moments: dict[str, dict[str, Moments]] = {}
     for site, claim in claims.items():
         parts: list[Label | Input] = [claim.label, *claim.columns]
         for part in parts:
-            moments.setdefault(fold_name(part.name), {})[site] = part.centre or 0, part.scale or 0
-    for name, by_site in moments.items():
-        yield from list_odd_units(name, by_site)
+            if fold_name(part.name) in names and part.centre is not None and part.scale is not None:
+                moments.setdefault(names[fold_name(part.name)], {})[site] = Moments(part.centre, part.scale)
+    return moments
 
 
 def _list_differences(claim: Description, description: Description) -> list[str]:

@@ -24,9 +24,9 @@ from byzflow.learning.description.schema import (
     fold_word,
     sort_words,
 )
-from byzflow.learning.description.screening import FEW_ROWS_REASON, Screen
-from byzflow.learning.readers.columns import EXCLUDED_REASON, PERSON_REASON
-from byzflow.learning.samples import MAX_CLASSES, MAX_WORDS, Column, Numbers, ReadOptions, Samples, Words
+from byzflow.learning.description.screening import FEW_PEOPLE_REASON, Screen
+from byzflow.learning.readers.columns import EXCLUDED_REASON, PERSON_REASON, SPLIT_PERSON_REASON
+from byzflow.learning.samples import MAX_CLASSES, MAX_WORDS, Column, Numbers, Samples, Words
 
 Task = Literal["classification", "regression"]
 SIGNIFICANT_DIGITS = 4
@@ -36,22 +36,14 @@ OPPOSITE_CLASSES = [{*pair.split()} for pair in ("0 1", "no yes", "n y", "false 
 NO_VALUES_REASON = "it has no values"
 
 
-def describe_file(
-    samples: Samples,
-    test: Samples | None,
-    rows: Rows,
-    task: Task | None,
-    missing: tuple[str, ...] = (),
-    min_rows: int = 1,
-    screen: Screen | None = None,
-) -> Description:
+def describe_file(samples: Samples, test: Samples | None, rows: Rows, task: Task | None, screen: Screen) -> Description:
     """Return the description of data that one process reads whole. `rows` are the samples to learn from.
 
-    `missing` are further cells without a value. Columns and words keep the order of the file, and the inputs of words
-    are scaled like numbers. Stored figures of sweeps, and checkpoints without a description, rely on this.
+    Columns and words keep the order of the file, and the inputs of words are scaled like numbers.
+    Stored figures of sweeps, and checkpoints without a description, rely on this.
     """
-    screen = screen or Screen(samples, ReadOptions(min_rows=min_rows))
-    label = _describe_label(samples, test, rows, task, 0, min_rows, screen)
+    missing = screen.options.missing_everywhere
+    label = _describe_label(samples, test, rows, task, 0, screen)
     label = replace(label, classes=tuple(dict.fromkeys(label.classes)))
     if samples.array is not None:
         return Description(label=label, array=_describe_array(samples))
@@ -63,7 +55,7 @@ def describe_file(
             reason = screen.reasons.get(name, NO_VALUES_REASON)
             columns.append(describe_words(name, column, words, rows, missing, reason))
         elif screen.may_tell_mean(name, values := as_numbers(name, column, missing)):
-            columns.append(describe_numbers(name, values[rows], missing, min_rows))
+            columns.append(describe_numbers(name, values[rows], missing, screen.options.min_rows))
         else:
             columns.append(Input(name=name, kind="unused", reason=screen.reasons[name]))
     return Description(label=label, columns=(*columns, *_describe_unused(samples)))
@@ -74,7 +66,7 @@ def describe_numbers(name: str, values: NDArray[Any], missing: tuple[str, ...], 
     centre, scale = _compute_moments(name, values, min_rows)
     if centre is not None:
         return Input(name=name, kind="number", centre=centre, scale=scale or 1.0, missing=missing)
-    return Input(name=name, kind="unused", reason=NO_VALUES_REASON if np.isnan(values).all() else FEW_ROWS_REASON)
+    return Input(name=name, kind="unused", reason=NO_VALUES_REASON if np.isnan(values).all() else FEW_PEOPLE_REASON)
 
 
 def describe_words(
@@ -93,10 +85,8 @@ def describe_site(
     samples: Samples,
     test: Samples | None,
     task: Task | None,
+    screen: Screen,
     edited: Description | None = None,
-    missing: tuple[str, ...] = (),
-    min_rows: int = 1,
-    screen: Screen | None = None,
     min_class_limit: int = MIN_CLASS_LIMIT,
 ) -> Description:
     """Return the claim of a site: all information about its data that it sends to other nodes.
@@ -106,8 +96,9 @@ def describe_site(
     """
     edited_specs = {fold_name(spec.name): spec for spec in (() if edited is None else edited.columns)}
     missing_labels = () if edited is None else edited.label.missing
-    screen = screen or Screen(samples, ReadOptions(min_rows=min_rows))
-    label = _describe_label(samples, test, slice(None), task, min_class_limit, min_rows, screen, missing_labels)
+    missing = screen.options.missing_everywhere
+    min_rows = screen.options.min_rows
+    label = _describe_label(samples, test, slice(None), task, min_class_limit, screen, missing_labels)
     if label.centre is not None and label.scale is not None:
         centre, scale = round_moments(label.centre, label.scale)
         label = replace(label, centre=centre, scale=scale)
@@ -115,7 +106,7 @@ def describe_site(
         return Description(label=label, array=_describe_array(samples))
     columns = _describe_unused(samples)
     if len(samples) < min_rows:  # so few rows cannot tell whether a column is of use, so the site gives no vote
-        chosen = (EXCLUDED_REASON, PERSON_REASON)
+        chosen = (EXCLUDED_REASON, PERSON_REASON, SPLIT_PERSON_REASON)
         columns = [spec if spec.reason in chosen else replace(spec, kind="word") for spec in columns]
     for name, column in samples.columns.items():
         default = Input(name=name, kind="number" if isinstance(column, Numbers) else "word")
@@ -124,7 +115,7 @@ def describe_site(
         if spec.kind == "word":
             column = as_words(column, skipped)
             words = sort_words(screen.list_words(name, column))
-            reason = screen.reasons.get(name, FEW_ROWS_REASON) if len(words) < len(column.words) else ""
+            reason = FEW_PEOPLE_REASON if len(words) < len(column.words) else ""
             columns.append(Input(name=name, kind="word", words=words, missing=missing, reason=reason))
             continue
         values = as_numbers(name, column, skipped)
@@ -136,13 +127,8 @@ def describe_site(
     return Description(label=label, columns=tuple(sorted(columns, key=lambda spec: spec.name)))
 
 
-def list_common_words(column: Words, min_rows: int) -> tuple[str, ...]:
-    return tuple(word for word, count in column.count_rows().items() if count >= min_rows)
-
-
-def add_code_values(claim: Description, samples: Samples, min_rows: int, screen: Screen | None = None) -> Description:
+def add_code_values(claim: Description, samples: Samples, screen: Screen) -> Description:
     """Return the claim with the values of each column of a few whole numbers, which the user may declare codes."""
-    screen = screen or Screen(samples, ReadOptions(min_rows=min_rows))
     columns = []
     for spec in claim.columns:
         column = samples.columns.get(spec.name)
@@ -150,11 +136,7 @@ def add_code_values(claim: Description, samples: Samples, min_rows: int, screen:
             values = as_numbers(spec.name, column, spec.missing)
             distinct = np.unique(values[~np.isnan(values)])
             if len(distinct) <= MAX_CODES and not np.mod(distinct, 1).any():
-                codes = as_words(Numbers(values))
-                rare = screen.list_rare_classes(codes)
-                spec = replace(
-                    spec, words=tuple(word for word in list_common_words(codes, min_rows) if word not in rare)
-                )
+                spec = replace(spec, words=screen.list_words(spec.name, as_words(Numbers(values))))
         columns.append(spec)
     return replace(claim, columns=tuple(columns))
 
@@ -235,11 +217,11 @@ def _describe_label(
     rows: Rows,
     task: Task | None,
     min_class_limit: int,
-    min_rows: int,
     screen: Screen,
     missing: tuple[str, ...] = (),
 ) -> Label:
     name = samples.label_name
+    min_rows = screen.options.min_rows
     columns: list[Column] = [part.labels for part in (samples, test) if part is not None and part.labels is not None]
     if task == "regression":
         values = as_numbers(name, columns[0], missing)
@@ -262,7 +244,7 @@ def _describe_label(
     common = [word for word, size in classes.items() if size >= min_rows or samples.array is not None]
     labels = as_words(columns[0], missing)
     rare = screen.list_rare_classes(labels)
-    if screen.is_person_known:  # the people of an own test set are not counted
+    if screen.options.person:  # the people of an own test set are not counted
         rare |= classes.keys() - set(labels.words)
     common = [word for word in common if word not in rare]
     if common and {*map(fold_word, classes)} in OPPOSITE_CLASSES:  # the common one tells the name of the other

@@ -5,10 +5,14 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
 
-from byzflow.learning.description.schema import RARE, fold_word, join_words, parse_number
+import numpy as np
 
-Moments = tuple[float, float]  # mean and deviation
+from byzflow.learning.description.encoding import Rows, as_numbers, match_columns
+from byzflow.learning.description.schema import RARE, Description, Input, Label, fold_word, join_words, parse_number
+from byzflow.learning.samples import Numbers, Samples, Words
+
 # Pounds and kilograms differ by 2.2.
 MIN_UNIT_FACTOR = 2
 # From this factor on, two sites' values may overlap. From the next, their deviations need to match only roughly.
@@ -17,18 +21,75 @@ HUGE_FACTOR = 15
 MIN_GAP = 1.5
 # So many deviations show a unit with another zero, such as Fahrenheit.
 MIN_SHIFT_GAP = 20
+# In 30 healthy tables, such sites widened a scale at most threefold. Glucose in mg/dl beside mmol/l does so 35-fold.
+MAX_WIDENING = 5
 
 
-def list_odd_units(column: str, moments: Mapping[str, tuple[float, float]]) -> Iterator[str]:
-    """Yield a line for each site whose mean and deviation are a multiple of those at the median site.
+class Moments(NamedTuple):
+    """The numbers of one column at one site. A claim has no count, so its site counts once."""
 
-    `moments` has the mean and the deviation of each site. A site is skipped if one of both is 0.
+    mean: float
+    deviation: float
+    rows: int = 1
+
+
+class OddUnit(NamedTuple):
+    """A column in which some sites seem to have another unit, with its centre and scale without them."""
+
+    column: str
+    finding: str
+    spoils_scale: bool
+    centre: float
+    scale: float
+
+
+def measure_sites(
+    description: Description, samples: Samples, rows: Rows, sites: Words, min_rows: int
+) -> dict[str, dict[str, Moments]]:
+    """Return the moments by column and site, also of a regression's target. `sites` has the site of each of `rows`."""
+    columns = {**match_columns(description.columns, samples.columns), description.label.name: samples.labels}
+    specs: list[Label | Input] = [description.label, *description.columns]
+    moments: dict[str, dict[str, Moments]] = {}
+    for spec in specs:
+        column = columns.get(spec.name)
+        if not spec.scale or not isinstance(column, Numbers):
+            continue
+        values = as_numbers(spec.name, column, spec.missing)[rows]
+        for code, site in enumerate(sites.words):
+            own = values[(sites.codes == code) & ~np.isnan(values)]
+            if len(own) >= min_rows:
+                moments.setdefault(spec.name, {})[site] = Moments(float(own.mean()), float(own.std()), len(own))
+    return moments
+
+
+def list_odd_units(moments: Mapping[str, Mapping[str, Moments]]) -> Iterator[OddUnit]:
+    """Yield each column in which the mean and deviation of a site are a multiple of those at the median site.
+
+    `moments` are by column and site. A site is not compared if one of both is 0.
     """
-    moments = {site: own for site, own in moments.items() if 0 not in own}
-    for site, own in moments.items():
-        usual = sorted(moments.values())[(len(moments) - 1) // 2]
-        if _has_other_unit(own, usual):
-            yield f"{site} has a mean of {own[0]:.3g} in column {column}, and others {usual[0]:.3g}: check the unit"
+    for column, by_site in moments.items():
+        compared = {site: own for site, own in by_site.items() if own.mean and own.deviation}
+        if not compared:
+            continue
+        usual = sorted(compared.values())[(len(compared) - 1) // 2]
+        odd = [site for site, own in compared.items() if _has_other_unit(own, usual)]
+        if not odd:
+            continue
+        centre, scale = _pool_moments([own for site, own in by_site.items() if site not in odd])
+        widening = _pool_moments([*by_site.values()])[1] / scale if scale else 1.0
+        means = join_words(f"{by_site[site].mean:.3g}" for site in odd)
+        verb = "has" if len(odd) == 1 else "have"
+        finding = f"{join_words(odd)} {verb} a mean of {means} in column {column:.80}, and others {usual.mean:.3g}"
+        if widening > MAX_WIDENING:
+            finding += f", which widens its scale {widening:,.0f}-fold"
+        yield OddUnit(column, finding, widening > MAX_WIDENING, centre, scale)
+
+
+def _pool_moments(sites: list[Moments]) -> tuple[float, float]:
+    """Return the mean and the deviation of all rows of these sites."""
+    means, deviations, rows = np.array(sites).T
+    centre = np.average(means, weights=rows)
+    return float(centre), math.sqrt(np.average(deviations**2 + (means - centre) ** 2, weights=rows))
 
 
 def _has_other_unit(own: Moments, usual: Moments) -> bool:
@@ -36,9 +97,9 @@ def _has_other_unit(own: Moments, usual: Moments) -> bool:
 
     Means that are very many deviations apart count too. Means of opposite sign, or with a small factor, never do.
     """
-    smaller, larger = sorted((own, usual), key=lambda pair: abs(pair[0]))
-    low_mean, low_deviation = smaller
-    high_mean, high_deviation = larger
+    smaller, larger = sorted((own, usual), key=lambda moments: abs(moments.mean))
+    low_mean, low_deviation, _ = smaller
+    high_mean, high_deviation, _ = larger
     factor = high_mean / low_mean
     if factor < MIN_UNIT_FACTOR:
         return False

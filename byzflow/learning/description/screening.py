@@ -19,11 +19,10 @@ from byzflow.learning.description.schema import Description, fold_name, join_wor
 from byzflow.learning.readers.columns import DATES_REASON, IDS_REASON, MANY_WORDS_REASON, format_reason
 from byzflow.learning.samples import EACH_ROW, Column, ReadOptions, Samples, Words
 
-FEW_ROWS_REASON = "its values have fewer rows than data.min_rows"
 FEW_PEOPLE_REASON = "its values have fewer people than data.min_rows"
 POOLED_LABEL_REASON = "no site alone has data.min_rows people for a value of the label"
 _STEPS = {
-    **dict.fromkeys((FEW_ROWS_REASON, FEW_PEOPLE_REASON), "to use them, lower data.min_rows"),
+    FEW_PEOPLE_REASON: "to use them, lower data.min_rows",
     **dict.fromkeys((IDS_REASON, DATES_REASON), "if it is a category, list the columns to use in data.inputs"),
     MANY_WORDS_REASON: "to use it, list its categories in data.description",
 }
@@ -39,40 +38,37 @@ class Screen:
 
     def __init__(self, samples: Samples, options: ReadOptions) -> None:
         self._samples = samples
-        self._min_rows = options.min_rows
+        self.options = options
         self._people = encode_people(samples, options.person)
-        self.is_person_known = bool(options.person)
         self.reasons: dict[str, str] = dict(samples.unused)
         """By column, why all or some of its values are withheld. The methods add to it."""
 
     def count_people(self, column: Words) -> NDArray[np.int64]:
         """Return the number of people who have each word. A row without an id adds none."""
         if self._people is None:
-            return _count_rows(column)
+            return np.array([*column.count_rows().values()], np.int64)
         rows = (column.codes >= 0) & (self._people >= 0)
         pairs = np.unique(column.codes[rows].astype(np.int64) * len(rows) + self._people[rows])
         return np.bincount(pairs // max(1, len(rows)), minlength=len(column.words))
 
     def list_words(self, name: str, column: Words) -> tuple[str, ...]:
         """Return the words of an input column that may enter a description, in the order of the column."""
-        has_rows = _count_rows(column) >= self._min_rows
-        is_shared = self.count_people(column) >= self._min_rows
-        if (is_shared != has_rows).any():
+        has_rows = np.array([*column.count_rows().values()]) >= self.options.min_rows
+        is_shared = self.count_people(column) >= self.options.min_rows
+        if (is_shared != has_rows).any() or (column.words and not is_shared.any()):
             self.reasons[name] = FEW_PEOPLE_REASON
-        elif column.words and not has_rows.any():
-            self.reasons[name] = FEW_ROWS_REASON
         return tuple(compress(column.words, is_shared))
 
     def list_rare_classes(self, labels: Words) -> set[str]:
         """Return the classes that too few people have. Images and arrays have no people."""
-        if not self.is_person_known:
+        if not self.options.person:
             return set()
-        return set(compress(labels.words, self.count_people(labels) < self._min_rows))
+        return set(compress(labels.words, self.count_people(labels) < self.options.min_rows))
 
     def may_tell_mean(self, name: str, values: NDArray[Any]) -> bool:
         """Return whether enough people have a value in a column of numbers."""
         has_value = Words(np.where(np.isnan(values), -1, 0), ("",))
-        if self.is_person_known and 0 < self.count_people(has_value)[0] < self._min_rows:
+        if self.options.person and 0 < self.count_people(has_value)[0] < self.options.min_rows:
             self.reasons[name] = FEW_PEOPLE_REASON
             return False
         return True
@@ -88,7 +84,7 @@ class Screen:
         """Return the classes that a log may show."""
         assert self._samples.labels is not None
         labels = as_words(self._samples.labels)
-        return [*compress(labels.words, self.count_people(labels) >= self._min_rows)]
+        return [*compress(labels.words, self.count_people(labels) >= self.options.min_rows)]
 
     def list_warned(self) -> dict[str, str]:
         """Return the reason for each withheld input, and for each unused column whose values repeat as categories."""
@@ -182,7 +178,3 @@ def format_warnings(reasons: Mapping[str, str]) -> Iterator[str]:
 
 def _fold_header(name: str) -> str:
     return re.sub(r"[\W_]", "", name.casefold())
-
-
-def _count_rows(column: Words) -> NDArray[np.int64]:
-    return np.bincount(column.codes[column.codes >= 0], minlength=len(column.words))

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 from msgspec import structs
@@ -11,14 +11,7 @@ from numpy.typing import NDArray
 
 from byzflow.learning.description.claims import CONSTANT_REASON, merge_columns
 from byzflow.learning.description.encoding import Rows, as_numbers, as_words
-from byzflow.learning.description.inference import (
-    Task,
-    describe_file,
-    describe_numbers,
-    describe_site,
-    describe_words,
-    list_common_words,
-)
+from byzflow.learning.description.inference import Task, describe_file, describe_numbers, describe_site, describe_words
 from byzflow.learning.description.schema import RARE, Description, Input, Label, fold_name, sort_words
 from byzflow.learning.description.screening import FEW_PEOPLE_REASON, POOLED_LABEL_REASON, Screen, format_warnings
 from byzflow.learning.readers.columns import FILE_GROUP, MANY_WORDS_REASON, as_input, select_rows
@@ -26,7 +19,6 @@ from byzflow.learning.samples import MAX_CLASSES, ReadOptions, Samples, Words
 
 MAX_SITES = 100
 MIN_SITE_ROWS = 15  # smaller parts are simulated clients, which could not describe their data
-MAX_SERIAL_DIGITS = 3
 
 
 def has_sites(samples: Samples, options: ReadOptions) -> bool:
@@ -41,12 +33,6 @@ def has_sites(samples: Samples, options: ReadOptions) -> bool:
     return bool(np.median(sizes) >= 2 * MIN_SITE_ROWS)
 
 
-@dataclass(frozen=True)
-class _Site:
-    screen: Screen
-    claim: Description
-
-
 def describe_sites(
     samples: Samples, test: Samples | None, rows: Rows, task: Task | None, options: ReadOptions, sorts_words: bool
 ) -> tuple[Description, list[str]]:
@@ -54,21 +40,21 @@ def describe_sites(
 
     Centres and scales are those of all `rows`. With `sorts_words`, the words have the order that nodes give them.
     """
-    missing = options.missing_everywhere
-    label = describe_file(replace(samples, columns={}, hidden=()), test, rows, task, missing, options.min_rows).label
-    sites = [_screen_site(site, label, options) for site in _split_sites(samples)]
+    labels = replace(samples, columns={}, hidden=())
+    label = describe_file(labels, test, rows, task, Screen(labels, replace(options, person=""))).label
     warned: dict[str, str] = {}
-    if all(_is_withheld(site.claim.label) for site in sites):  # no nodes could train, so only a simulation has these
-        sites = [_screen_site(samples, label, options)]
-        if not _is_withheld(sites[0].claim.label):
-            warned[label.name] = POOLED_LABEL_REASON
-    for site in sites:
-        warned = site.screen.list_warned() | warned
-    columns = _agree_on_columns(samples, rows, sites, options, warned)
+    assert samples.groups is not None
+    codes = np.unique(samples.groups, return_inverse=True)[1]
+    sites = (_select_site(samples, codes == code) for code in range(codes.max() + 1))
+    claims = [_make_claim(site, label, options, warned) for site in sites]
+    if all(_is_withheld(claim.label) for claim in claims):  # no nodes could train, so only a simulation has these
+        warned = {label.name: POOLED_LABEL_REASON}
+        claims = [_make_claim(samples, label, options, warned)]
+    columns = _agree_on_columns(samples, rows, claims, options, warned)
     for name, reason in Screen(samples, options).list_warned().items():
         if not columns[name].width:
             warned.setdefault(name, reason)
-    used_label = _withhold_classes(label, [site.claim.label for site in sites])
+    used_label = _withhold_classes(label, [claim.label for claim in claims])
     if set(label.classes) - set(used_label.classes):
         warned.setdefault(label.name, FEW_PEOPLE_REASON)
     specs = [*columns.values()]
@@ -77,19 +63,20 @@ def describe_sites(
     return Description(label=used_label, columns=tuple(specs)), [*format_warnings(warned)]
 
 
-def _screen_site(samples: Samples, label: Label, options: ReadOptions) -> _Site:
-    task: Task = "classification" if label.classes else "regression"
+def _make_claim(samples: Samples, label: Label, options: ReadOptions, warned: dict[str, str]) -> Description:
+    """Return the claim of a site, and add its withheld columns to `warned`."""
     screen = Screen(samples, options)
-    claim = describe_site(samples, None, task, None, options.missing_everywhere, options.min_rows, screen, MAX_CLASSES)
-    return _Site(screen, claim)
+    claim = describe_site(samples, None, "classification" if label.classes else "regression", screen, None, MAX_CLASSES)
+    warned |= screen.list_warned() | warned
+    return claim
 
 
 def _agree_on_columns(
-    samples: Samples, rows: Rows, sites: Sequence[_Site], options: ReadOptions, warned: dict[str, str]
+    samples: Samples, rows: Rows, claims: Sequence[Description], options: ReadOptions, warned: dict[str, str]
 ) -> dict[str, Input]:
     """Return the columns on which honest sites agree, and remove the complete ones from `warned`."""
     missing = options.missing_everywhere
-    agreed = {column.name: column for column in merge_columns([site.claim for site in sites], 0)}
+    agreed = {column.name: column for column in merge_columns(claims, 0)}
     tables = {**samples.columns, **dict(samples.hidden)}
     columns = {}
     for name in (*samples.columns, *samples.unused):
@@ -98,7 +85,7 @@ def _agree_on_columns(
             column = as_words(tables[name], missing)
             words = tuple(word for word in column.words if word in spec.words)
             spec = describe_words(name, column, words, rows, missing, "")
-            if all(word in words for word in list_common_words(column, options.min_rows)):
+            if all(word in words or count < options.min_rows for word, count in column.count_rows().items()):
                 warned.pop(name, None)  # other sites name the words that one withholds
         elif spec.kind == "number" or spec.reason == CONSTANT_REASON:
             spec = describe_numbers(name, as_numbers(name, tables[name], missing)[rows], missing, options.min_rows)
@@ -114,23 +101,12 @@ def name_groups(cells: Sequence[str], samples: Samples, options: ReadOptions) ->
     assert samples.groups is not None
     column = Words.from_cells([*map(str, samples.groups.tolist())])
     people = dict(zip(column.words, Screen(samples, options).count_people(column), strict=True))
-    names = []
-    for index, cell in enumerate(cells):
-        is_serial_number = cell.isdecimal() and len(cell) <= MAX_SERIAL_DIGITS
-        is_shared = people[cell] >= options.min_rows and not _is_divided_by_person(options)
-        names.append(cell if is_serial_number or is_shared else f"part-{index}")
-    return tuple(names)
+    is_shown = [people[cell] >= options.min_rows and not _is_divided_by_person(options) for cell in cells]
+    return tuple(cell if is_shown[index] else f"part-{index}" for index, cell in enumerate(cells))
 
 
 def _is_divided_by_person(options: ReadOptions) -> bool:
     return bool(options.person) and fold_name(options.group) == fold_name(options.person)
-
-
-def _split_sites(samples: Samples) -> Iterator[Samples]:
-    assert samples.groups is not None
-    codes = np.unique(samples.groups, return_inverse=True)[1]
-    for code in range(codes.max() + 1):
-        yield _select_site(samples, codes == code)
 
 
 def _select_site(samples: Samples, rows: NDArray[np.bool_]) -> Samples:

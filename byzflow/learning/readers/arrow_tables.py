@@ -59,7 +59,7 @@ def read_arrow_tables(paths: Sequence[Path], options: ReadOptions, folders: Sequ
             positions = [{name: position for position, name in enumerate(file_names)} for file_names in names]
             index, class_labels = _read_metadata(schemas[0])
             hidden: dict[str, Column] = {}
-            for name in layout.names if layout.counts_people else layout.used:
+            for name in layout.names if options.labelled else layout.used:
                 parts = [pa.table([read(at[name])], ["cells"]) for read, at in zip(readers, positions, strict=True)]
                 if name not in layout.used:
                     hidden |= _hide_column(name, parts)
@@ -73,7 +73,7 @@ def read_arrow_tables(paths: Sequence[Path], options: ReadOptions, folders: Sequ
                     columns[name] = "it is the index of the table"
                 else:
                     columns[name] = _convert_column(column, layout, name, name in class_labels)
-                if layout.counts_people and isinstance(columns[name], str):
+                if options.labelled and isinstance(columns[name], str):
                     hidden |= _hide_column(name, parts)
                 del parts, column
                 pa.default_memory_pool().release_unused()

@@ -27,7 +27,7 @@ DATES_REASON = "it holds dates or times"
 MANY_WORDS_REASON = f"it has more than {MAX_WORDS} different words"
 PERSON_REASON = "it tells the person"
 SPLIT_PERSON_REASON = "it identifies the person for the train/test split"
-"""Replaces PERSON_REASON in the claim of a site that holds out whole people. So a run's description shows its split."""
+"""Replaces PERSON_REASON if whole people are held out. So a run's description shows its split."""
 FEW_REPEATS_REASON = "nearly each row has another word"
 MIXED_REASON = "some sites have numbers in it, and as many have words"
 _SHOWN_REASONS = {
@@ -79,8 +79,6 @@ class Layout:
             if column in self._inputs:
                 raise DataError(f"{path}: {key} names {column}, so it is no input: remove it from data.inputs")
         self.used = [name for name in names if self.get_kind(name) != "unused" or name in (self.label, self.group)]
-        self.counts_people = options.labelled
-        """Whether the reader also returns the columns that are no inputs, in `Table.hidden`."""
         self.kept = [*dict.fromkeys(map(self._require_kept_column, options.keep))]
 
     def get_kind(self, name: str) -> Kind | None:
@@ -149,7 +147,7 @@ class Table:
     """The cells of each column of `layout.kept`, as text."""
     empty_rows: int = 0
     hidden: Mapping[str, Column] = field(default_factory=dict)
-    """With `layout.counts_people`, the cells of unused columns."""
+    """The cells of unused columns, unless the table is read for a prediction."""
 
 
 def format_reason(reason: str) -> str:
@@ -250,7 +248,7 @@ def _split_columns(table: Table) -> tuple[dict[str, Column], dict[str, str]]:
         columns.pop(name or "", None)
     unused = {name: EXCLUDED_REASON for name in layout.names if layout.get_kind(name) == "unused"}
     if layout.person is not None:
-        unused[layout.person] = PERSON_REASON
+        unused[layout.person] = PERSON_REASON if layout.options.splits_rows else SPLIT_PERSON_REASON
     unused = {name: reason for name, reason in unused.items() if name not in (layout.label, layout.group)}
     unused |= {name: column for name, column in columns.items() if isinstance(column, str)}
     inputs = {name: column for name, column in columns.items() if not isinstance(column, str)}
@@ -310,7 +308,7 @@ def _build_samples(
         notes=tuple(table.notes),
         kept=table.kept,
         empty_rows=table.empty_rows,
-        hidden=tuple(hidden.items()) if layout.counts_people and images is None else (),
+        hidden=tuple(hidden.items()) if layout.options.labelled and images is None else (),
     )
 
 

@@ -84,9 +84,7 @@ class _TextReader:
         rows = sum(file.count_lines() for file in self.files)
         narrow = rows * len(layout.names) > FLOAT64_CELLS and not self.is_prediction  # float32 where it fits
         self._create_builders(rows, narrow)
-        hidden_names = []
-        if layout.counts_people:
-            hidden_names = [name for name in layout.names if name not in layout.used]
+        hidden_names = [name for name in layout.names if name not in layout.used and self.options.labelled]
         self.words |= {name: self._make_word_builder() for name in hidden_names}
         self._feed_builders(self.numbers, self.words, is_first=True)
         for name in hidden_names:
@@ -145,11 +143,11 @@ class _TextReader:
         return bool(self.layout.get_kind(name)) or name == self.layout.label
 
     def _make_word_builder(self) -> WordBuilder:
-        return WordBuilder(MAX_SPELLINGS, keeps_hashes=self.layout.counts_people)
+        return WordBuilder(MAX_SPELLINGS, keeps_hashes=self.options.labelled)
 
     def _hide_column(self, name: str, words: WordBuilder) -> None:
         """Keep an unused column in `hidden` if people are counted, because it may show which rows are of one person."""
-        if self.layout.counts_people:
+        if self.options.labelled:
             self.hidden[name] = words.build_hashes() if words.has_overflowed else self._merge_spellings(name, words)
 
     def _merge_spellings(self, name: str, words: WordBuilder) -> Words:
