@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from itertools import pairwise
 from statistics import median
 
-from byzflow.common.metric_names import MAX_RECALLS, RECALL, hides_rare_classes
+from byzflow.common.metric_names import MAX_RECALLS, RECALL, hides_rare_classes, select_trimmed
 from byzflow.common.name_lists import join_names
 from byzflow.verdicts.rounds import MAX_NAMES, SOLVER_CONVERGED, Round
 
@@ -61,6 +62,7 @@ def judge_training(rounds: Sequence[Round], has_suspects: bool, kept_round: int 
 
 def _judge_model(rounds: Sequence[Round], has_suspects: bool, kept_round: int | None) -> dict[str, str]:
     """A run without metrics has no state, and "diverged" excludes all others."""
+    rounds = [replace(round, metrics=select_trimmed(round.metrics, round.basis)) for round in rounds]
     evaluated = [round.metrics for round in rounds if round.metrics]
     if not evaluated:
         return {}
