@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import asdict, dataclass, field
@@ -16,14 +15,13 @@ import torch
 from torch import nn
 
 from byzflow.aggregation.declared_sizes import check_sizes
-from byzflow.aggregation.trusted_nodes import can_trust
 from byzflow.config.config import Config
 from byzflow.config.data import SERVER, VALIDATION, Pair, load_with_holdouts
 from byzflow.config.inputs import find_moments, make_augmentation, standardize_data
 from byzflow.config.own_code import import_attribute
 from byzflow.config.resolved import Resolved
 from byzflow.config.run_settings import compute_data_digest
-from byzflow.config.tasks import has_site_metrics, make_site_names, make_task, select_site_test_data
+from byzflow.config.tasks import check_default_f, has_site_metrics, make_site_names, make_task, select_site_test_data
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import DataError, SpecError, format_error
 from byzflow.federation.linear_node import LinearNode
@@ -54,9 +52,6 @@ PASSED_KEYS = ("worker_momentum", "batch_size", "server_lr", "server_momentum", 
 """The keys of `[training]` that `LearnerNode` takes as they are, beside those of `OptimizerStep`."""
 MAX_SIZE_RATIO = 10
 MAX_SHOWN_FILES = 30
-MIN_HELD_SHARE = 0.9
-MIN_CLASS_SHARE = 0.02
-MIN_SHARE_RATIO = 2  # a site that has most rows of each class is only large
 LABEL_FLIP = "label_flip"
 """The attack of nodes that train on wrong labels."""
 TRAINING_ATTACKS = frozenset({LABEL_FLIP, "none"})
@@ -106,7 +101,7 @@ class Learners:
         task = make_task(config, split)
         _check_attacks_fit_task(attacks, resolved, task, split.classes)
         if not is_deployed:
-            _check_default_f(resolved, split, {node: rows for node, (rows, _) in parts.items()})
+            check_default_f(resolved, split, {node: rows for node, (rows, _) in parts.items()})
         poisoning = _Poisoning.from_attacks(attacks, split)
         aim = poisoning.find_aim()
         validation = holdouts.get(VALIDATION)
@@ -326,53 +321,6 @@ def _warn_of_small_sites(resolved: Resolved, sizes: list[int]) -> None:
     if config.model.name == "softmax" and has_equal_weights and MAX_SIZE_RATIO * min(sizes) < max(sizes):
         problem = f"a site with {min(sizes):,} samples counts as much as one with {max(sizes):,}"
         _log_once(f'{problem}: model.name = "linear" gives the model of the pooled table', logging.WARNING)
-
-
-def _check_default_f(resolved: Resolved, split: Split, parts: Mapping[int, Any]) -> None:
-    """Raise SpecError if f sites hold nearly all of a common class, and nobody chose f. `parts` are rows by node."""
-    if split.groups is None or split.target_scale is not None or not _has_default_f(resolved):
-        return
-    config, f = resolved.config, resolved.aggregator.declared
-    nodes = np.array([*parts])
-    counts = np.array([np.bincount(split.train_y[rows].numpy(), minlength=split.classes) for rows in parts.values()])
-    sizes = counts.sum(1)
-    names = make_site_names(config, split, parts)
-    findings = []
-    holders: set[int] = set()
-    for label in np.flatnonzero(counts.sum(0) >= MIN_CLASS_SHARE * sizes.sum()):
-        rows = counts[:, label]
-        untrusted_rows = np.where(np.isin(nodes, config.federation.trusted_nodes), 0, rows)
-        largest = np.argsort(-untrusted_rows, kind="stable")[:f]
-        is_enough = untrusted_rows[largest].cumsum() >= MIN_HELD_SHARE * rows.sum()
-        if not is_enough.any():
-            continue
-        held = largest[: is_enough.argmax() + 1]
-        share_of_others = np.delete(rows, held).sum() / max(1, np.delete(sizes, held).sum())
-        if rows[held].sum() < MIN_SHARE_RATIO * share_of_others * sizes[held].sum():
-            continue
-        sites = [f"{rows[at] / sizes[at]:.0%} of the rows of {names[nodes[at]]} (node {nodes[at]})" for at in held]
-        name = split.names[label] if split.names else label
-        findings.append(f'class "{name}" is {", ".join(sites)}, and {share_of_others:.1%} of the others\' rows')
-        holders.update(nodes[held].tolist())
-    if not findings:
-        return
-    trust = "aggregation.f = 0"
-    if resolved.star and can_trust(resolved.aggregator):
-        trust = f"federation.trusted_nodes = {sorted({*holders, *config.federation.trusted_nodes})}"
-    raise SpecError(
-        f"aggregation.f: {'; '.join(findings)}. Swapped labels look the same, so the default "
-        f"f = {f} may erase such a class: to accept that, set aggregation.f = {f}; or if you have checked these "
-        f"labels, set {trust}"
-    )
-
-
-def _has_default_f(resolved: Resolved) -> bool:
-    """Return whether a new run without attackers or validation data has an f that its file does not give."""
-    section = resolved.config.aggregation
-    if section.f is not None or re.search(r"\bf\s*=", section.aggregator or ""):
-        return False
-    is_new = resolved.description is None
-    return is_new and resolved.aggregator.declared > 0 and not resolved.byzantine and not resolved.uses_server_data
 
 
 def _assign_attacks(resolved: Resolved) -> dict[int, str]:

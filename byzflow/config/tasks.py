@@ -1,15 +1,19 @@
-"""The task of a configuration, and the test data and names of its sites."""
+"""The task of a configuration, and the test data, names and classes of its sites."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import torch
 
+from byzflow.aggregation.trusted_nodes import can_trust
 from byzflow.config.config import Config
 from byzflow.config.data import Pair
+from byzflow.config.resolved import Resolved
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import SpecError, sanitize_line
 from byzflow.federation.site_metrics import MAX_SITES
@@ -18,6 +22,10 @@ from byzflow.learning.metrics import MAX_DETAILED_CLASSES
 from byzflow.learning.partitions import OWN
 from byzflow.learning.task import MAX_NAME_LENGTH, Task, compute_balanced_weights, resolve_class_weights
 from byzflow.peers.network.messages import NodeId
+
+MIN_HELD_SHARE = 0.9
+MIN_CLASS_SHARE = 0.02
+MIN_SHARE_RATIO = 2  # a site that has most rows of each class is only large
 
 
 def make_task(config: Config, split: Split) -> Task:
@@ -71,3 +79,50 @@ def make_site_names(config: Config, split: Split, parts: Mapping[int, Any]) -> d
         name = sanitize_line(name, MAX_NAME_LENGTH) or f"node-{node}"
         names[node] = f"{name} ({node})" if name in names.values() else name
     return names
+
+
+def check_default_f(resolved: Resolved, split: Split, parts: Mapping[int, Any]) -> None:
+    """Raise SpecError if f sites hold nearly all of a common class, and nobody chose f. `parts` are rows by node."""
+    if split.groups is None or split.target_scale is not None or not _has_default_f(resolved):
+        return
+    config, f = resolved.config, resolved.aggregator.declared
+    nodes = np.array([*parts])
+    counts = np.array([np.bincount(split.train_y[rows].numpy(), minlength=split.classes) for rows in parts.values()])
+    sizes = counts.sum(1)
+    names = make_site_names(config, split, parts)
+    findings = []
+    holders: set[int] = set()
+    for label in np.flatnonzero(counts.sum(0) >= MIN_CLASS_SHARE * sizes.sum()):
+        rows = counts[:, label]
+        untrusted_rows = np.where(np.isin(nodes, config.federation.trusted_nodes), 0, rows)
+        largest = np.argsort(-untrusted_rows, kind="stable")[:f]
+        is_enough = untrusted_rows[largest].cumsum() >= MIN_HELD_SHARE * rows.sum()
+        if not is_enough.any():
+            continue
+        held = largest[: is_enough.argmax() + 1]
+        share_of_others = np.delete(rows, held).sum() / max(1, np.delete(sizes, held).sum())
+        if rows[held].sum() < MIN_SHARE_RATIO * share_of_others * sizes[held].sum():
+            continue
+        sites = [f"{rows[at] / sizes[at]:.0%} of the rows of {names[nodes[at]]} (node {nodes[at]})" for at in held]
+        name = split.names[label] if split.names else label
+        findings.append(f'class "{name}" is {", ".join(sites)}, and {share_of_others:.1%} of the others\' rows')
+        holders.update(nodes[held].tolist())
+    if not findings:
+        return
+    trust = "aggregation.f = 0"
+    if resolved.star and can_trust(resolved.aggregator):
+        trust = f"federation.trusted_nodes = {sorted({*holders, *config.federation.trusted_nodes})}"
+    raise SpecError(
+        f"aggregation.f: {'; '.join(findings)}. Swapped labels look the same, so the default "
+        f"f = {f} may erase such a class: to accept that, set aggregation.f = {f}; or if you have checked these "
+        f"labels, set {trust}"
+    )
+
+
+def _has_default_f(resolved: Resolved) -> bool:
+    """Return whether a new run without attackers or validation data has an f that its file does not give."""
+    section = resolved.config.aggregation
+    if section.f is not None or re.search(r"\bf\s*=", section.aggregator or ""):
+        return False
+    is_new = resolved.description is None
+    return is_new and resolved.aggregator.declared > 0 and not resolved.byzantine and not resolved.uses_server_data
