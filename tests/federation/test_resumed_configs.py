@@ -17,7 +17,7 @@ from byzflow.checkpoints.run_folder import FEDERATION_FILE
 from byzflow.cli import group
 from byzflow.config import key_table, schemas
 from byzflow.config.build import run_rounds
-from byzflow.config.config import load
+from byzflow.config.config import load, parse_config
 from byzflow.learning.model_file import save_model
 from byzflow.learning.trained_model import read_model_file
 from tests.tiers import weekly_except
@@ -308,3 +308,26 @@ def test_a_checkpoint_without_its_best_round_takes_it_only_from_its_own_file(tmp
     best["value"] += 0.0 if is_own else 0.1
     save_model(folder / MODEL, marked, best["rounds"], metadata | {"best": msgspec.json.encode(best).decode()})
     assert (describe_result(folder, {"model.keep": "best"})[0] == hash_tensors(marked)) == is_own
+
+
+@pytest.mark.parametrize(
+    ("topology", "lockstep", "attack"),
+    [("mesh", False, "sign_flip"), ("k_regular:4", True, "ipm"), ("k_regular:4", False, "ipm")],
+)
+def test_gossip_with_churn_gives_the_same_evidence_in_each_round(tmp_path, topology, lockstep, attack):
+    def train(rounds, **saving):
+        settings = {
+            "federation": {"topology": topology, "churn": 0.3, "lockstep": lockstep, **saving},
+            "nodes": {"count": 8, "byzantine": 1},
+            "attack": {"name": attack},
+            "model": {"name": "softmax"},
+            "data": {"name": "synthetic", "train": 400, "test": 20, "features": 6, "classes": 3},
+            "metrics": {"every": 50},
+        }
+        history = schemas.build_on_topology(parse_config(settings, "test")).train(rounds)
+        return [(report.suspects, report.unusual) for report in history]
+
+    for _ in range(5):
+        resumed = train(4, checkpoint=str(tmp_path), resume=True, checkpoint_every=4)
+    assert resumed == train(20)
+    assert resumed[-1][0].keys() == {7}

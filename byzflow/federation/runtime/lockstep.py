@@ -15,6 +15,7 @@ from typing import Any
 from byzflow.aggregation.layers import needs_layers
 from byzflow.engine.stack import is_screened_stackable
 from byzflow.engine.walk import has_state
+from byzflow.common.name_lists import node_sort_key
 from byzflow.errors import FederationError, QuorumLost, format_error
 from byzflow.federation.round_report import Ledgers
 from byzflow.federation.rounds.node_context import NodeContext, NodeEvent, set_scheduled_lr
@@ -103,6 +104,8 @@ class Lockstep(Lifecycle):
 
     async def _run_steps(self, number: int) -> None:
         waiting: Waiting = defaultdict(list)
+        if self.is_lossy:  # earlier absences have changed the order, which no checkpoint holds
+            self._idle.sort(key=lambda context: node_sort_key(context.id))
         for context in self._idle:
             if context.id in self.tasks:
                 waiting[context.step].append(context)
