@@ -12,6 +12,7 @@ from torch import Tensor
 
 from byzflow.actors.mailbox import Message
 from byzflow.actors.subtask import Pool
+from byzflow.aggregation.layers import count_coordinates, split_layers
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.errors import FederationError, Stopped, WorkerDied, format_error
 from byzflow.federation.rounds.adversary import DERIVED_FROM, AdversaryView, Attacker, Audience, Audiences, Observation
@@ -19,6 +20,7 @@ from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome
 from byzflow.federation.rounds.schedule import RoundBarrier, Run
 from byzflow.ledger import Ledger
 from byzflow.operators import takes_bridges, takes_round_start
+from byzflow.peers.lone_heads import HEAD_ROUNDS
 from byzflow.peers.network.local import LocalNetwork
 from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.peers.network.quantized import widen
@@ -311,6 +313,10 @@ class NodeContext:
         if takes_round_start(aggregator.operator) and own is not None:
             if start is None:
                 start = self._round_start[1] if self._round_start[0] == t else await self._read_model()
+            is_watched = t < HEAD_ROUNDS and not self.participant.byzantine and is_valid_vector(start, own)
+            layers = aggregator.layers or {}
+            if is_watched and self.run.lone_heads is not None and count_coordinates(layers) == len(own):
+                self.run.lone_heads.add_update(self.id, split_layers(own, layers), split_layers(start.to(own), layers))
             if self.run.is_sparse(t):
                 aggregator.measure_lag(heard.values, own, start)
         else:

@@ -14,6 +14,7 @@ from byzflow.errors import FederationError
 from byzflow.federation.rounds.virtual_time import Clocks
 from byzflow.learning.description.schema import Description
 from byzflow.learning.linear_solver import LinearSolver
+from byzflow.peers.lone_heads import LoneHeads
 from byzflow.peers.network.messages import NodeId
 from byzflow.peers.network.quantized import quantize
 from byzflow.registry.policies import NAMED, Policy
@@ -175,6 +176,8 @@ class Run:
     """The workers whose vectors the server never takes. They count as missing."""
     trusted: frozenset[NodeId] = field(default=frozenset(), kw_only=True, repr=False)
     """The workers whose vectors the server never clips or excludes."""
+    lone_heads: LoneHeads | None = field(default=None, kw_only=True, repr=False)
+    """Gets the first updates of the honest nodes, in a simulation of gossip with "auto"."""
     _mixing: tuple[Topology | Varying, int, Weights] | None = field(default=None, init=False, repr=False)
     _bridges: tuple[object, Mapping[NodeId, frozenset[NodeId]]] | None = field(default=None, init=False, repr=False)
 
