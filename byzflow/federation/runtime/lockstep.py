@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 from byzflow.aggregation.layers import needs_layers
+from byzflow.common.name_lists import node_sort_key
 from byzflow.engine.stack import is_screened_stackable
 from byzflow.engine.walk import has_state
-from byzflow.common.name_lists import node_sort_key
 from byzflow.errors import FederationError, QuorumLost, format_error
 from byzflow.federation.round_report import Ledgers
 from byzflow.federation.rounds.node_context import NodeContext, NodeEvent, set_scheduled_lr
