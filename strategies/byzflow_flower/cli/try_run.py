@@ -140,9 +140,11 @@ class TrialRun:
         options: dict[str, Any] = {}
         if isinstance(own, Robust):
             options = get_run(own).get_node_options() | {"differences": get_run(own).aggregator.reader.patterns}
+            options["heads"] = get_run(own).receiver.heads
         rule = AUTO if aggregator == VALIDATED else aggregator
-        if rule != AUTO:  # the others treat all nodes alike
+        if rule != AUTO:  # the others treat all nodes and arrays alike
             options.pop("trusted_nodes", None)
+            options.pop("heads", None)
         f: int | None = self._plan.f
         if aggregator == VALIDATED:
             f = None if callable(self._loss) else self._f
