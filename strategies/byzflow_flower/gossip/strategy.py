@@ -17,6 +17,7 @@ from flwr.serverapp.strategy import Result
 
 from byzflow.aggregation.model_arrays import BATCH_NORM
 from byzflow.errors import ByzflowError, SpecError
+from byzflow.peers.lone_heads import HEAD_ROUNDS, LoneHeads
 from byzflow.topology.bridges import find_bridges
 from byzflow.topology.topology import Topology, topology
 from byzflow.verdicts.rounds import ERROR_PREFIX, NO_REPLY, Round
@@ -26,13 +27,15 @@ from byzflow_flower.audit.round_audit import Rejection
 from byzflow_flower.gossip.client import (
     BRIDGES,
     CONFIG,
+    IS_PROTECTED,
     MIN_NEIGHBOURS,
+    NEEDS_START,
     NEIGHBOURS,
     NODES,
     OWN,
     PEER,
     START,
-    needs_round_start,
+    has_flag,
     parse_mix_report,
     parse_suspects,
     validate_peer_models,
@@ -173,6 +176,7 @@ class GossipStrategy:
         asking: set[int] = set()  # the nodes that need their model from before the training
         graph_facts = {NODES: len(neighbours), MIN_NEIGHBOURS: min(map(len, neighbours.values()))}
         known = set(grid.get_node_ids())
+        heads = LoneHeads()
         for server_round in range(1, num_rounds + 1):
             log(INFO, "[ROUND %s/%s]", server_round, num_rounds)
             config = ConfigRecord({**(train_config or {}), "server-round": server_round})
@@ -192,7 +196,9 @@ class GossipStrategy:
                     message.content.config_records[CONFIG][BRIDGES] = sorted(map(str, bridges[node]))
             mixed, unmixed = self._exchange_models(grid, messages, timeout, initial)
             self._raise_if_all_failed(mixed, unmixed, "no node could mix its neighbours' models")
-            asking.update(node for node, (_, reply) in mixed.items() if needs_round_start(reply))
+            asking.update(node for node, (_, reply) in mixed.items() if has_flag(reply, NEEDS_START))
+            if server_round <= HEAD_ROUNDS:
+                self._check_heads(heads, initial, trained, mixed)
 
             valid, malformed = validate_peer_models(initial, _extract_models(mixed))
             fallback, _ = validate_peer_models(
@@ -224,6 +230,18 @@ class GossipStrategy:
 
     def __verdict__(self) -> Verdict | None:
         return judge_rounds(self._rounds) if self._rounds else None
+
+    def _check_heads(self, heads: LoneHeads, initial: SentModel, trained: Answers, mixed: Answers) -> None:
+        starts, _ = validate_peer_models(initial, self.models)
+        models, _ = validate_peer_models(initial, _extract_models(trained))
+        for node in models.keys() & starts.keys():
+            heads.add_update(node, models[node].update, starts[node].update)
+        protected = {node for node, (_, reply) in mixed.items() if has_flag(reply, IS_PROTECTED)}
+        remedy = (
+            "keep each head in its client's Context, and out of the ArrayRecord. Or give gossip_client f=0, which "
+            'protects nothing, or aggregator="screened_gossip(damp_drift=true)" to go on without the heads'
+        )
+        heads.end_round(protected, len(self.models), remedy)
 
     def _record_round(self, round: Round) -> None:
         """Keep the latest round for the verdict, and log its distance and its changes."""
