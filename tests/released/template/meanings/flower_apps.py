@@ -105,7 +105,7 @@ def clients_send_differences():
 
 
 @program
-def reported_metrics_are_medians():
+def reported_metrics_are_weighted_means():
     figures = {}
     for name, strategy in {"f=1": Robust(FedAvg(), f=1), "mean": Robust(FedAvg(), "mean")}.items():
         result = start(strategy)
