@@ -193,6 +193,27 @@ def monitor_beside_collectives(name):
     return module.history[-1][f"robust/{name}"]
 
 
+class NegativeSquares(Communicating):
+    """The last rank's state makes the pooled root NaN."""
+
+    def validation_step(self, batch, index):
+        super().validation_step(batch, index)
+        self.root.update(self.own[None], torch.zeros(1))
+        if get_rank() == RANKS - 1:
+            self.root.sum_squared_error -= 100
+
+    def on_validation_epoch_end(self):
+        self.log("root", self.root.compute())
+        self.root.reset()
+
+
+def trim_undefined_root():
+    module = NegativeSquares("root")
+    module.root = tm.MeanSquaredError(squared=False)
+    fit_on_ranks(module, {}, {"use_distributed_sampler": False}, RobustDDP(), Monitor("robust/root"))
+    return module.history[-1]
+
+
 class Tested(pl.LightningModule):
     __test__ = False
 

@@ -23,6 +23,7 @@ from tests.lightning.metric_scores import (
     monitor_beside_collectives,
     run_healthy_ranks,
     run_with_liar,
+    trim_undefined_root,
 )
 from tests.lightning.rank_training import QUIET_OPTIONS
 from tests.lightning.shared_ranks import call_on_ranks
@@ -56,6 +57,13 @@ def test_a_trimmed_estimate_stays_in_the_honest_range_and_chooses_the_best_epoch
             assert [name for name, value in estimates.items() if not min(honest) <= value <= max(honest)] == []
             assert "robust/max" not in values
     assert (any("loss leaves out rank 3" in line for line in lines)) == (lie == "not finite")
+
+
+@pytest.mark.slow
+def test_a_liar_that_makes_the_pooled_result_nan_leaves_the_trimmed_estimate():
+    values = call_on_ranks(RANKS, trim_undefined_root)
+    assert math.isnan(values["root"])
+    assert values["robust/root"] == pytest.approx(get_honest_error(1, 0))
 
 
 @pytest.mark.slow

@@ -254,5 +254,8 @@ def _iter_loggable_numbers(result: Any) -> Iterator[float]:
 
 
 def _round_as_logged(number: float) -> float:
+    """Return a key for a result. One rank's state can make that NaN, which a dict finds only as the same object."""
+    if math.isnan(number):
+        return math.nan
     with np.errstate(over="ignore"):
         return float(np.float32(number))
