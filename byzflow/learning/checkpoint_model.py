@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from byzflow.aggregation.state import SEPARATOR, hash_tensors
 from byzflow.common.module_arrays import locate_array, strip_wrappers
 from byzflow.common.name_lists import join_names
-from byzflow.common.partial_state import MAX_NAMES, check_trainable_arrays, load_arrays
+from byzflow.common.partial_state import check_trainable_arrays, load_arrays
 from byzflow.common.state_tree import decode_state_tree
 from byzflow.errors import ModelError
 from byzflow.learning.model_vector import describe_arrays
@@ -50,7 +50,7 @@ def _compare_frozen_parameters(parameters: Mapping[str, Tensor], frozen: Collect
     checksums = compute_checksums(select_large_parameters(parameters))
     if names := [name for name, text in checksums.items() if expected.get(text[:HASH_DIGITS], text) != text]:
         raise ModelError(
-            f"the sites trained with other values of the frozen {join_names(names, MAX_NAMES)}: build the module from "
+            f"the sites trained with other values of the frozen {join_names(names, 1)}: build the module from "
             "their pretrained weights. To skip this check, load load_model(file).module.state_dict() yourself"
         )
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 from flwr.app import ConfigRecord, Context, Message
@@ -25,6 +25,8 @@ from byzflow_lightning.packages import Callback
 
 Fit = Callable[[int | None, list[Callback]], tuple[nn.Module, Message]]
 """Builds a module under this seed, and trains it with these further callbacks. Returns it, and the reply."""
+Names = MutableMapping[object, set[str]]
+"""The names of some arrays, for each result of `_get_memory`."""
 
 
 def fit_and_check(fit: Fit, seed: int | None, received: Collection[str], context: Context) -> Message:
@@ -127,7 +129,7 @@ class _RefuseRandomArrays(Callback):
             )
 
 
-class _ReadWatch(DispatchMode):
+class _ReadWatch(DispatchMode):  # type: ignore[no-untyped-call]
     """Follows some arrays through all operations, also without autograd.
 
     An array is used once an operation combines it with other data. A penalty only reduces it to one number.
@@ -139,9 +141,8 @@ class _ReadWatch(DispatchMode):
         super().__init__()
         self.used: set[str] = set()
         self.needed: set[str] = set()  # by a loss, or by code that cannot be followed
-        # Both are by `_get_memory`.
-        self._sources: Any = WeakIdKeyDictionary()  # the names of the arrays from which a result is computed
-        self._uses: Any = WeakIdKeyDictionary()  # those of them that were used on the way
+        self._sources = cast(Names, WeakIdKeyDictionary())  # the arrays from which a result is computed
+        self._uses = cast(Names, WeakIdKeyDictionary())  # those of them that were used on the way
         for name, array in arrays.items():
             self._sources.setdefault(_get_memory(array), set()).add(name)
 
