@@ -6,6 +6,7 @@ import random
 import shutil
 from contextlib import aclosing
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
@@ -18,6 +19,7 @@ from byzflow.cli import group
 from byzflow.config import key_table, schemas
 from byzflow.config.build import run_rounds
 from byzflow.config.config import load, parse_config
+from byzflow.federation.rounds import aggregation
 from byzflow.learning.model_file import save_model
 from byzflow.learning.trained_model import read_model_file
 from tests.tiers import weekly_except
@@ -331,3 +333,31 @@ def test_gossip_with_churn_gives_the_same_evidence_in_each_round(tmp_path, topol
         resumed = train(4, checkpoint=str(tmp_path), resume=True, checkpoint_every=4)
     assert resumed == train(20)
     assert resumed[-1][0].keys() == {7}
+
+
+def test_a_neighbour_that_was_too_far_for_a_lag_stays_suspect_after_a_resume(tmp_path, monkeypatch):
+    """In the last round a lag would explain its model, while peer 0 still excludes it."""
+
+    def build(**saving):
+        settings = {
+            "federation": {"topology": "k_regular:4", **saving},
+            "nodes": {"count": 8, "byzantine": 1},
+            "attack": {"name": "sign_flip", "knowledge": "own"},
+            "model": {"name": "softmax"},
+            "data": {"name": "synthetic", "train": 400, "test": 20, "features": 6, "classes": 3},
+        }
+        return schemas.build_on_topology(parse_config(settings, "test"))
+
+    async def train(federation, first_rounds):
+        async with federation:
+            await federation.run(first_rounds)
+            with mock.patch.object(aggregation, "MAX_LAG_STEPS", 1e9):
+                await federation.round()
+            return federation.members[0].context.aggregator.receiver.judge_nodes([7]).suspects
+
+    monkeypatch.setattr(aggregation, "MAX_LAG_STEPS", 0.0)
+    saving = {"checkpoint": str(tmp_path), "resume": True, "checkpoint_every": 8}
+    build(**saving).train(8)
+    whole, resumed = asyncio.run(train(build(), 8)), asyncio.run(train(build(**saving), 0))
+    assert 7 in whole
+    assert resumed == whole
