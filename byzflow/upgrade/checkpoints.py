@@ -73,11 +73,6 @@ def _upgrade_format(saved: Mapping[str, Any]) -> Mapping[str, Any]:
     }
 
 
-def select_given_settings(settings: Mapping[str, str]) -> dict[str, str]:
-    """Return a checkpoint's settings without a `data.person` that was inferred, as it could be up to 0.16."""
-    return {key: value for key, value in settings.items() if (key, value) != ("data.person", "None")}
-
-
 def read_writer_state(
     saved: Mapping[str, Any], model_file: Path, history: Sequence[RoundRecord], warn: Callable[[str], None]
 ) -> dict[str, Any]:

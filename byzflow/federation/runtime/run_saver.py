@@ -20,7 +20,7 @@ from byzflow.federation.runtime.probe_rounds import ProbeRounds
 from byzflow.federation.runtime.saved_run import Kind, SavedRun, read_solver_state
 from byzflow.federation.runtime.stored_history import StoredHistory
 from byzflow.operators import Operator
-from byzflow.upgrade.checkpoints import read_writer_state, select_given_settings, upgrade_checkpoint
+from byzflow.upgrade.checkpoints import read_writer_state, upgrade_checkpoint
 from byzflow.upgrade.rules import can_follow, describe_change
 
 MODEL_WRITER, PROBES = "model_writer", "probe_rounds"
@@ -80,7 +80,7 @@ class RunSaver:
             restore_history(self._history, self._reports.load_reports(saved))
             self.probes.load_state(saved.get(PROBES, {}), self._history)
             self.rounds = self.folder.resumed_rounds
-            changes = list_changed_settings(select_given_settings(facts.settings), self._settings._settings)
+            changes = list_changed_settings(facts.settings, self._settings._settings)
             if changes:
                 self._warn(f"the run goes on after round {self.rounds} with changes: {'; '.join(changes.values())}")
             keys = changes.keys() - {"data.name"}  # a file may be renamed, since the digest compares its samples
