@@ -192,6 +192,7 @@ STRATEGIES: dict[str, Callable[[Federation], Strategy]] = {
         make_fedavg(federation), "adaptive_mean", f=(round(federation.setup.sampled * federation.setup.sites) + 4) // 5
     ),
     "`Robust(FedAvg())`": lambda federation: Robust(make_fedavg(federation)),
+    "with `heads`": lambda federation: Robust(make_fedavg(federation), heads=federation.heads),
     "with `server_loss`": lambda federation: Robust(
         make_fedavg(federation), server_loss=federation.compute_validation_loss
     ),

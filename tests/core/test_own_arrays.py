@@ -397,7 +397,7 @@ def test_an_attacker_takes_no_more_matrices_than_a_declared_head_has(layers):
 
     def run_round(present):
         models = {site: sites.train(matrices[site] + biases[site]) for site in present}
-        sites.run_round(models | {0: sites.train([], attacked)})
+        sites.run_round(models | {0: sites.train(attacked)})
 
     run_round(range(1, 8))
     trained = dict(sites.model)
