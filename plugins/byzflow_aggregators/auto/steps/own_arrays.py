@@ -167,7 +167,7 @@ def _check_other_arrays(
     # Attackers can hide a family by changing its arrays too, and most experts are not rare. So an array is no reason
     # to refuse if it has a family among all that up to 2f senders change, or that more than f senders leave.
     scales, _ = compute_array_limits(norms, max(2 * f, arrays.n - 1 - f), is_trusted)
-    is_offered = is_lost.any(1)
+    is_offered = np.count_nonzero(is_lost, axis=1) > 0
     for _, members in find_families(arrays, scales < MAX_IDLE_SHARE, f):
         is_lost[members] = False
         is_offered[members] = True
@@ -280,7 +280,8 @@ class _DeclaredFamily(_Family):
         if usual_norms := super()._find_usual_norms(rare_norms):
             return usual_norms
         whole_norm = super()._find_top(L2, self._whole_norms[L2])
-        return np.minimum(rare_norms.max(), whole_norm * np.sqrt(self.table[:, SIZE, None] / self._trained_size))
+        array_norms: Floats = whole_norm * np.sqrt(self.table[:, SIZE, None] / self._trained_size)
+        return array_norms.clip(max=rare_norms.max())
 
     def _find_top(self, column: int, values: Floats) -> float:
         """At most f owners may all be faulty, so the usual norm of a whole update limits theirs."""
