@@ -57,6 +57,6 @@ def named_rule_tolerates_a_fifth():
 
 
 @program
-def metrics_are_a_clipped_weighted_mean():
+def the_twin_of_a_metric_is_a_clipped_weighted_mean():
     grid = make_grid(make_app(accuracies=[0.6, 0.7, 0.8, 0.9, -50.0]))
-    return {"accuracy": start(Robust(FedAvg()), grid).evaluate_metrics_clientapp[1]["accuracy"]}
+    return dict(start(Robust(FedAvg()), grid).evaluate_metrics_clientapp[1])
