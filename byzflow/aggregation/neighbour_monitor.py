@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from byzflow.aggregation.receiver import Receiver
 
 EXCLUDED_ROUNDS = "excluded rounds"
+DISTANT = "distant neighbours"  # the excluded ones that no lag explains
 LAGS = "a neighbour excludes it, but its model may only lag behind, as with fewer local steps"
 LagVote = tuple[Any, float, str]
 
@@ -24,12 +25,16 @@ class NeighbourMonitor:
 
     lag_votes: Sequence[LagVote] = ()
     """Each neighbour that only a possible lag keeps from being suspect, with this peer's vote and the evidence."""
-    _distant: frozenset[Any] | None = None  # excluded neighbours that no lag explains; None if none can lag
+    _can_lag = False
 
     def note_distant(self, receiver: Receiver, senders: Iterable[Any], is_distant: Callable[[Any], bool]) -> None:
         """Note the excluded neighbours that are too far away for a lag. Call it before a round on a sparse graph."""
-        distant = frozenset(receiver.list_exclusions(self._distant or ()))
-        self._distant = distant.union(filter(is_distant, receiver.list_exclusions(senders).keys() - distant))
+        self._can_lag = True
+        before = receiver.state.get(DISTANT, {})
+        distant = list(receiver.list_exclusions(before))
+        distant += [node for node in receiver.list_exclusions(senders) if node not in distant and is_distant(node)]
+        if distant != list(before):  # others may share the state, so it gets a new dict
+            receiver.state = receiver.state | {DISTANT: ByNode(dict.fromkeys(distant, True))}
 
     def count_exclusions(self, receiver: Receiver, senders: Sequence[Any], excluded: Collection[Any] | None) -> None:
         """Only a gossip rule ignores brief exclusions itself."""
@@ -46,12 +51,13 @@ class NeighbourMonitor:
         if not can_exclude(operator) or (operator.starts_from_own and exclusions is None):
             return None
         rounds = receiver.state.get(EXCLUDED_ROUNDS, {})
+        distant = receiver.state.get(DISTANT, {})
         excluded, suspects, unusual = {}, {}, {}
         self.lag_votes = votes = []
         for node, exclusion in (exclusions or {}).items():
             excluded[node] = exclusion.reason
             is_lasting = operator.starts_from_own or rounds.get(node, 0) >= MIN_COMPARED_ROUNDS
-            may_lag = self._distant is not None and node not in self._distant and exclusion.agreement is not None
+            may_lag = self._can_lag and node not in distant and exclusion.agreement is not None
             if not (exclusion.is_strong and is_lasting):
                 unusual[node] = f"a neighbour excludes it, because {exclusion.reason}"
             elif may_lag:
