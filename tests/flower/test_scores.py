@@ -15,9 +15,18 @@ from flwr.serverapp.strategy import FedAvg
 import byzflow
 from byzflow.aggregation.reported_scores import cap_counts, compute_clipped_mean
 from byzflow.errors import ArgumentError, SpecError
-from byzflow_flower import LocalGrid, Robust, legacy
+from byzflow_flower import GossipStrategy, LocalGrid, Robust, gossip_client, legacy
 from tests.flower.comparison import CLIENTS, StrategyAndClients, fit_client, list_differences, run_app
-from tests.flower.federation import make_client_with_metrics, make_grid, make_reply, run_strategy, to_numpy, to_record
+from tests.flower.federation import (
+    make_client,
+    make_client_with_metrics,
+    make_grid,
+    make_initial_model,
+    make_reply,
+    run_strategy,
+    to_numpy,
+    to_record,
+)
 
 
 def measure_norm(arrays):
@@ -357,3 +366,16 @@ def test_any_f_scores_and_counts_leave_the_mean_between_the_others():
 
 def test_a_declared_size_is_not_capped():
     assert cap_counts([900, 900, 10, 10, 10], 2, declared=[500, 0, 0, 0, 0]).tolist() == [500, 10, 10, 10, 10]
+
+
+def test_gossip_reports_the_mean_over_its_models_and_their_median_as_the_twin():
+    scores = iter([1.0, 2.0, 9.0, math.nan])
+    app = make_client()
+    gossip_client(app, "median", f=1)
+    result = GossipStrategy("complete", nodes=4).start(
+        LocalGrid(dict.fromkeys(range(4), app)),
+        make_initial_model(),
+        num_rounds=1,
+        evaluate_fn=lambda *_: MetricRecord({"score": next(scores)}),
+    )
+    assert result.evaluate_metrics_serverapp[1] == {"score": 4, "robust-score": 2}
