@@ -98,7 +98,7 @@ class RobustRanks(Base):
         it clips and reports. None asks the loaders: True if a DistributedSampler shuffles one dataset over three ranks
         or more.
     stall_timeout : seconds without progress on any rank after which `fit` ends all ranks with a failing exit code. With
-        `OnExceptionCheckpoint`, a surviving rank first saves the last whole step. It must exceed the longest
+        `OnExceptionCheckpoint`, a surviving rank first saves the job for a restart. It must exceed the longest
         compilation, checkpoint and hook. Default: a stall is only logged, after two minutes.
     ddp : options of Lightning's DDPStrategy.
 
