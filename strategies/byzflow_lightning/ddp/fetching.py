@@ -23,8 +23,8 @@ from byzflow_lightning.ddp.failed_steps import FailureHandler
 from byzflow_lightning.ddp.hooks import Method, do_nothing, replace_method, unwrap_method, wrap_method
 from byzflow_lightning.ddp.loader_workers import WorkerWatch
 from byzflow_lightning.ddp.loaders import BatchSource, MissingBatch, Padding, Supply, find_length, has_exact_length
-from byzflow_lightning.ddp.requeue import find_requeue_signal
 from byzflow_lightning.ddp.stream_cursor import StreamCursor
+from byzflow_lightning.ddp.termination import find_requeue_signal
 from byzflow_lightning.reducer.agreement import Agreement, combine_robustly
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.samplers import are_exchangeable, describe_training_loaders, list_shuffle_seeds

@@ -12,19 +12,11 @@ from typing import Any
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
 from byzflow_lightning.ddp.stalls.resume import Stage, is_after_last_batch, name_point_in_checkpoints
-from byzflow_lightning.ddp.termination import MAX_EVALUATION_WAIT_S
+from byzflow_lightning.ddp.termination import MAX_EVALUATION_WAIT_S, find_requeue_signal
 from byzflow_lightning.reducer.agreement import Numbers
 from byzflow_lightning.reducer.fsdp import is_sharded
 
 KEY = "requeue"
-
-
-def find_requeue_signal(trainer: Any) -> int | None:
-    """Return the signal by which Lightning requeues this job, if there is one."""
-    environment = trainer.strategy.cluster_environment
-    if not getattr(environment, "auto_requeue", False):
-        return None
-    return getattr(environment, "requeue_signal", None)
 
 
 class Requeue:

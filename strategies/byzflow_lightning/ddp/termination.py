@@ -23,6 +23,14 @@ MAX_EVALUATION_WAIT_S = 3.0  # ranks agree only at the end of an evaluation, whi
 EXIT_CODE = 128 + signal.SIGTERM
 
 
+def find_requeue_signal(trainer: Any) -> int | None:
+    """Return the signal by which Lightning requeues this job, if there is one."""
+    environment = trainer.strategy.cluster_environment
+    if not getattr(environment, "auto_requeue", False):
+        return None
+    return getattr(environment, "requeue_signal", None)
+
+
 class Termination:
     """Hides SIGTERM from the Trainer until the ranks know of it. One rank is enough: it could as well exit."""
 

@@ -28,10 +28,10 @@ from byzflow_lightning.ddp.hooks import (
     wrap_method,
 )
 from byzflow_lightning.ddp.monitors import ROBUST, find_monitored_names, strip_step_or_epoch
-from byzflow_lightning.ddp.requeue import find_requeue_signal
 from byzflow_lightning.ddp.stalls import resume
 from byzflow_lightning.ddp.stalls.save_hooks import SaveHooks
 from byzflow_lightning.ddp.stalls.state_copy import Shared, StateCopy
+from byzflow_lightning.ddp.termination import find_requeue_signal
 from byzflow_lightning.reducer.rendezvous import leave_other_ranks
 
 log = getLogger("byzflow_lightning")
