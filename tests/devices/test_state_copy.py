@@ -17,4 +17,5 @@ def test_the_copy_is_placed_anew_when_the_state_grows(free_copies, ends_on_host,
         copy.renew({"weights": weights, "moments": moments}, has_trained=True)
         places.append({target.is_cpu for target in copy._targets.values()})
     assert places == [{False}, {False}, {True}, {ends_on_host}]
+    module.synchronize()
     assert [float(moment[0]) for moment in copy.read()["moments"]] == [2, 3]

@@ -55,20 +55,26 @@ class EqualGradients:
         self._reductions += 1
         if not is_due:
             return
-        own = [self._differs, self._has_values, sum(self._sums.pop(parameter, 0.0) for parameter in parameters)]
+        own = [self._differs, self._has_values, self._stop_watching(parameters)]
         self._differs = self._has_values = False
-        differs, has_values, sums = gather_on_host(
-            torch.tensor(own, dtype=torch.float64, device="cpu"), group, device
-        ).T
+        claims = gather_on_host(torch.tensor(own, dtype=torch.float64, device="cpu"), group, device)
+        differs, has_values, sums = claims.T
         self.has_differed |= bool(differs.any())
-        is_equal = not differs.any() and int(has_values.count_nonzero()) > f
-        if is_equal and len(sums.unique()) > f + 1:  # f ranks can add only f sums to that of the others
+        if differs.any() or int(has_values.count_nonzero()) <= f:
+            return
+        if len(sums.unique()) > f + 1:  # f ranks can add only f sums to that of the others
             raise SpecError(ALREADY_AVERAGED)
         for parameter in parameters:
-            if parameter in self._hooks:
-                self._hooks.pop(parameter).remove()
-            if is_equal and parameter.requires_grad:
+            if parameter.requires_grad:
                 self._hooks[parameter] = register_first_hook(parameter, partial(self._add_gradient, parameter))
+
+    def _stop_watching(self, parameters: Collection[Tensor]) -> float:
+        """Return a checksum of what autograd has computed for the watched ones of these parameters."""
+        checksum = 0.0
+        for parameter in filter(self._hooks.__contains__, parameters):
+            self._hooks.pop(parameter).remove()
+            checksum += self._sums.pop(parameter, 0.0)
+        return checksum
 
     def _add_gradient(self, parameter: Tensor, gradient: Tensor | None) -> None:
         """Autograd calls this also in `torch.autograd.grad`, and before the program's own hooks."""
