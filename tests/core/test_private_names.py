@@ -47,6 +47,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow_flower.robust.scores": {"_run"},
     "byzflow_flower.robust.step": {"_buffer_rule"},  # of Robust
     "byzflow_flower.robust.stragglers": {"_deliver_to_workers", "_get_attack_state"},  # of LocalGrid and AttackedGrid
+    "byzflow_lightning.ddp.requeue": {"_stall_watch"},  # of the robust strategy
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
     "byzflow.config.build": {"_examples"},
     "byzflow.federation.processes.process_roles": {"_examples"},

@@ -17,6 +17,7 @@ import byzflow
 from byzflow_lightning import RobustDDP, RobustReducer
 from byzflow_lightning.reducer import gathers
 from tests.lightning.ddp_scenarios import capture_log_lines
+from tests.lightning.exclusions import list_rule_differences
 from tests.lightning.rank_training import disable_local_links, fit_on_ranks, get_rank
 from tests.lightning.twins.harness import gather_from_ranks, list_differences
 
@@ -86,8 +87,8 @@ def train_and_resume(way):
         "resumed weights": resumed_weights,
         "log": [line for line in lines if line.startswith("step")],
         "verdict": None if get_rank() else str(byzflow.make_verdict(reducer)),
-        "states differ": [line for state in states for line in list_differences(saved, state, tolerance=0)],
-        "resumed state differs": list_differences(reducer.state_dict(), resumed.state_dict(), tolerance=1e-4),
+        "states differ": [line for state in states for line in list_rule_differences(saved, state, 0)],
+        "resumed state differs": list_rule_differences(reducer.state_dict(), resumed.state_dict(), 1e-4),
     }
 
 

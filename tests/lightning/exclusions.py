@@ -97,21 +97,28 @@ def train_with_faulty_rank(way, steps=range(STEPS), state=None, group=None, aggr
     return reducer, weights, saved
 
 
+def list_rule_differences(state, other, tolerance):
+    """Compare two states without the verdict's evidence, which only rank 0 has, with the times of its reports."""
+    return list_differences(state | {"evidence": None}, other | {"evidence": None}, tolerance=tolerance)
+
+
 def train_and_resume(way, aggregator="auto"):
     with capture_log_lines() as lines:
         reducer, weights, saved = train_with_faulty_rank(way, aggregator=aggregator)
     states = gather_from_ranks(saved)
-    resumed, resumed_weights, _ = train_with_faulty_rank(
-        way, range(SAVED_STEP, STEPS), states[0], aggregator=aggregator
-    )
+    with capture_log_lines() as resumed_lines:
+        resumed, resumed_weights, _ = train_with_faulty_rank(
+            way, range(SAVED_STEP, STEPS), states[0], aggregator=aggregator
+        )
     return {
         "weights": weights,
         "log": [line for line in lines if line.startswith("step")],
         "verdict": None if get_rank() else byzflow.make_verdict(reducer).lines(),
-        "states differ": [line for state in states for line in list_differences(saved, state, tolerance=0)],
+        "states differ": [line for state in states for line in list_rule_differences(saved, state, 0)],
         "resumed verdict": str(byzflow.make_verdict(resumed)),
+        "resumed log": "\n".join(resumed_lines),
         "resumed weights": resumed_weights,
-        "resumed state differs": list_differences(reducer.state_dict(), resumed.state_dict(), tolerance=1e-6),
+        "resumed state differs": list_rule_differences(reducer.state_dict(), resumed.state_dict(), 1e-6),
         "overlaps": any(replica.overlap is not None for replica in reducer._replicas),
     }
 

@@ -118,6 +118,7 @@ def test_a_faulty_rank_is_excluded_and_reported_and_returns(run_on_ranks, way):
 def test_the_history_is_equal_on_all_ranks_and_resumes(run_on_ranks, way):
     run = run_on_ranks(4, "exclusions")[way]
     assert run["states differ"] == run["resumed state differs"] == []
+    assert run["resumed verdict"].splitlines() == run["verdict"]
     assert run["resumed weights"] == run["weights"][SAVED_STEP:]
 
 
@@ -141,9 +142,9 @@ def test_a_plugin_gives_its_reason_also_after_a_resume(run_on_ranks, way):
     assert "exchangeable" not in exclusion
     assert "counts again" in ending
     assert "call 3 found it large" in run["verdict"][1]
-    assert "returned in step 4" in run["resumed verdict"]
+    assert run["resumed verdict"].splitlines() == run["verdict"]
     if way != "two optimizers":  # their states are loaded in `reduce`, after the first report
-        assert f"call {SAVED_STEP + 1} found it large" in run["resumed verdict"]
+        assert f"call {SAVED_STEP + 1} found it large" in run["resumed log"]
     assert run["resumed weights"] == run["weights"][SAVED_STEP:]
     assert run["overlaps"] == (way in ("overlap", "no audit"))
 

@@ -20,7 +20,7 @@ from byzflow.rows import Rows
 from byzflow_lightning.reducer.gathers import gather_on_host
 
 CHECK_EVERY = 50  # reductions: a program may begin to average after a warm-up
-CHECKS_IN_A_ROW = 4  # each optimizer of a step has a reduction
+CHECKS_IN_A_ROW = 2  # each optimizer of a step has a reduction, and each check waits for the device
 NOTHING_COMPARED = "Their gradients were identical, so nothing could be compared."
 ALREADY_AVERAGED = (
     "the program has already averaged the ranks' gradients, so a faulty rank would reach the model: remove its own "

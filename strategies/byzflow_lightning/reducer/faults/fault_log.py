@@ -377,7 +377,7 @@ def _withdraw_failures(fault_log: FaultLog, rank: int, counts: FailureCounts) ->
 
 def begin_training(fault_log: FaultLog, record: Record | None = None) -> None:
     """Let the verdict forget earlier trainings, such as other folds. `record` has their steps."""
-    if fault_log._loaded_ranks is not None:  # it continues a loaded one
+    if has_loaded_evidence(fault_log):
         return
     fault_log._loaded_record = None
     fault_log._faults = ()
@@ -395,6 +395,11 @@ def begin_training(fault_log: FaultLog, record: Record | None = None) -> None:
     fault_log._delays = ()
     fault_log._metric_gaps = ""
     fault_log._ending = ""
+
+
+def has_loaded_evidence(fault_log: FaultLog) -> bool:
+    """Return whether a state was loaded, and its training has not gone on yet."""
+    return fault_log._loaded_ranks is not None
 
 
 def save_evidence(fault_log: FaultLog, record: Record) -> dict[str, Any]:

@@ -269,7 +269,7 @@ class ReductionMonitor:
         self.ranks = ranks
         self.excluded_rows = _find_rows(ranks, self._excluded | self._excluded_devices)
         self.fault_log.attach(model, group if hybrid_mesh is None else hybrid_mesh)
-        self._device = get_compute_device(model)
+        self.device = get_compute_device(model)
         self.set_aggregator(aggregator)
         self._rejected_steps = 0  # of this rank, in a row
         self._far_statistics = defaultdict[int, Streaks](Streaks)  # by the id of a model's buffers
@@ -426,7 +426,7 @@ class ReductionMonitor:
         return causes
 
     def _gather_claims(self, own_cause: str, group: Any) -> Sequence[str]:
-        return [cause for (cause,) in gather_texts([own_cause], MAX_CAUSE_BYTES, group, self._device)]
+        return [cause for (cause,) in gather_texts([own_cause], MAX_CAUSE_BYTES, group, self.device)]
 
     def _warn_of_dropped_nan(self) -> None:
         """Users take "mean" for the unprotected job."""
@@ -440,8 +440,8 @@ class ReductionMonitor:
         self._row_exclusions = ()
         if hasattr(group, "mesh") and can_exclude(self.aggregator):  # each replica knows only its own
             own = by_row.get(group.get_local_rank(1), Exclusion(""))
-            if gather_on_host(torch.tensor([len(by_row)], device="cpu"), group.get_group(0), self._device).any():
-                claims = gather_texts([own.reason, str(own.is_strong)], MAX_CAUSE_BYTES, group, self._device)
+            if gather_on_host(torch.tensor([len(by_row)], device="cpu"), group.get_group(0), self.device).any():
+                claims = gather_texts([own.reason, str(own.is_strong)], MAX_CAUSE_BYTES, group, self.device)
                 by_row = {row: Exclusion(text, flag == "True") for row, (text, flag) in enumerate(claims) if text}
         return [(ranks[row], exclusion) for row, exclusion in by_row.items() if ranks[row] not in self._excluded]
 
@@ -458,7 +458,7 @@ class ReductionMonitor:
     def _judge_histories(self, ranks: tuple[int, ...], audit: StepAudit, group: Any, source: object) -> list[Finding]:
         assert self._histories is not None
         if hasattr(group, "mesh"):
-            table = gather_over_replicas(self._histories.pop_table(group.size(1)), group, self._device)
+            table = gather_over_replicas(self._histories.pop_table(group.size(1)), group, self.device)
         else:
             table = self._histories.pop_table(len(ranks))
         if audit.skipped or not self.fault_log.is_writer:
@@ -501,10 +501,10 @@ class ReductionMonitor:
         shard_group = group.get_group(1) if is_hybrid else group
         distances, part = self._evidence[shard_group.size()].pop_step()
         if not is_hybrid:
-            parts = gather_on_first_host(part, group, self._device)
+            parts = gather_on_first_host(part, group, self.device)
             return None if parts is None else join_evidence(distances, parts)
-        table = join_evidence(distances, gather_on_host(part, shard_group, self._device))
-        return gather_over_replicas(table, group, self._device)
+        table = join_evidence(distances, gather_on_host(part, shard_group, self.device))
+        return gather_over_replicas(table, group, self.device)
 
     def _explain_rejections(
         self, ranks: tuple[int, ...], causes: dict[int, str], is_scaled: bool, audit: StepAudit
