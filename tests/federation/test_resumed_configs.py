@@ -309,7 +309,8 @@ def test_a_checkpoint_without_its_best_round_takes_it_only_from_its_own_file(tmp
     marked = {name: array + 1 for name, array in arrays.items()}
     best["value"] += 0.0 if is_own else 0.1
     save_model(folder / MODEL, marked, best["rounds"], metadata | {"best": msgspec.json.encode(best).decode()})
-    assert (describe_result(folder, {"model.keep": "best"})[0] == hash_tensors(marked)) == is_own
+    for _ in range(2):
+        assert (describe_result(folder, {"model.keep": "best"})[0] == hash_tensors(marked)) == is_own
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from logging import getLogger
 from pathlib import Path
 from typing import Any
 
-from byzflow.aggregation.state import as_checkpoint_error
+from byzflow.aggregation.state import as_checkpoint_error, load_state
 from byzflow.checkpoints.lock import RunLock
 from byzflow.checkpoints.run_folder import RunFolder, Warn, WarnOnce, list_changed_settings
 from byzflow.errors import FederationError
@@ -50,6 +50,7 @@ class RunSaver:
         self._writer = writer
         self._schema = schema
         self._warn = warn
+        self._has_migrated_best = False
         self.probes = ProbeRounds()
         self.failure = WarnOnce(warn)
         self.rounds = 0
@@ -101,6 +102,7 @@ class RunSaver:
         state = saved.get(MODEL_WRITER)
         if MODEL_WRITER not in saved and self.rounds:
             state = read_writer_state(saved, Path(writer.file), self._history, self._warn)
+            self._has_migrated_best = bool(state["best_arrays"])
         if state is not None:
             writer.load_state(state)
 
@@ -118,7 +120,13 @@ class RunSaver:
 
     def begin(self) -> bool:
         """See `RunFolder.begin`."""
-        return self.folder is not None and self.folder.begin()
+        if self.folder is None:
+            return False
+        lacks_first_save = self.folder.begin()
+        if self._has_migrated_best and self._writer is not None:  # the model's file is about to lose that round's score
+            with self.failure.catch():
+                self.folder.save(load_state(self.folder.file) | {MODEL_WRITER: self._writer.state()})
+        return lacks_first_save
 
     async def save(self, rounds: int, state: Mapping[str, Any], running: RoundReport | None = None) -> None:
         """Save the state after so many rounds. `running` is a last report that is not complete. Raises NotWritten."""
