@@ -140,7 +140,7 @@ class ArrayPasses:
     def shapes(self) -> list[tuple[int, ...]]:
         return [tuple(leaf.shape) for leaf in self._rows.layout.leaves]
 
-    def _mark_removed_changes(self, scales: Floats) -> NDArray[np.bool_]:
+    def mark_removed_changes(self, scales: Floats) -> NDArray[np.bool_]:
         """Return the real changes that these scales clip to nearly 0, in arrays that most rows hardly change."""
         is_removed = scales < MAX_FROZEN_SCALE
         if not is_removed.any():

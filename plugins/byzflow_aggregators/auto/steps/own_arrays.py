@@ -159,7 +159,7 @@ def _check_other_arrays(
     refuse_heads: RefuseHeads,
 ) -> None:
     """Refuse the round if more than 2f senders lose their changes of arrays that are in no family."""
-    is_lost = arrays._mark_removed_changes(clipping.scales) & ~is_member[:, None]
+    is_lost = arrays.mark_removed_changes(clipping.scales) & ~is_member[:, None]
     if is_trusted is not None:
         is_lost &= ~is_trusted
     if is_lost.any(0).sum() <= 2 * f:
