@@ -115,7 +115,8 @@ def _describe_missed_classes(metrics: Mapping[str, float], sites: Mapping[str, M
     for name in dict.fromkeys(name for own in all_recalls for name in own):
         if all(own.get(name, 0.0) < MAX_MISSED_RECALL for own in all_recalls):
             holders = [site for site, own in recalls.items() if name in own]
-            where = "most sites" if 2 * len(holders) > len(sites) else join_names(holders, MAX_NAMES)
+            is_minority = 2 * len(holders) < len(sites)  # other test sets may lack a rare class by chance
+            where = join_names(holders, MAX_NAMES) if is_minority else f"{len(holders)} of {len(sites)} sites"
             findings.append(f'"{name}" (at {where})' if holders else f'"{name}"')
     if not findings:
         return ""

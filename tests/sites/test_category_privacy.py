@@ -111,7 +111,7 @@ def test_a_table_needs_its_person(tmp_path: Path, partition: str, schema: bool) 
         settings.append(f"data.description={tmp_path / 'schema.toml'}")
     unset = config.load(DEFAULT_KEYS, settings)
     for start in (load_split, partial(make_claim, file=str(file))):
-        with pytest.raises(ByzflowError, match=r'data\.person = "row".* are Proband, visit, ward, age$'):
+        with pytest.raises(ByzflowError, match=r'data\.person = "row".* are Proband, ward, visit, age$'):
             start(unset)
 
 

@@ -237,6 +237,8 @@ def test_a_class_that_only_one_site_reports_is_shown_if_the_model_misses_it():
     sites = {"north": healthy, "south": healthy, "east": healthy | {"recall/burn": 0.0}}
     verdict = judge_rounds([Round(1, list(sites), sites=sites, metrics=healthy | {"loss": 0.3})])
     assert '"burn" (at east)' in verdict.training["missed class"]
+    sites["west"] = sites["east"]
+    assert "east" not in str(judge_rounds([Round(1, list(sites), sites=sites, metrics=healthy | {"loss": 0.3})]))
 
 
 def test_the_model_is_judged_in_the_round_that_its_file_holds():

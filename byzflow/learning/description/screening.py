@@ -17,7 +17,7 @@ from byzflow.errors import DataError
 from byzflow.learning.description.encoding import as_words
 from byzflow.learning.description.schema import Description, fold_name, join_words
 from byzflow.learning.readers.columns import DATES_REASON, IDS_REASON, MANY_WORDS_REASON, format_reason
-from byzflow.learning.samples import EACH_ROW, Column, ReadOptions, Samples, Words
+from byzflow.learning.samples import EACH_ROW, MIN_ROWS, Column, ReadOptions, Samples, Words
 
 FEW_PEOPLE_REASON = "its values have fewer people than data.min_rows"
 POOLED_LABEL_REASON = "no site alone has data.min_rows people for a value of the label"
@@ -123,12 +123,14 @@ def encode_people(samples: Samples, person: str) -> NDArray[np.int64] | None:
 
 
 def ask_for_person(samples: Samples) -> str:
-    """Return the refusal of a table without `data.person`. Columns with the most values that repeat come first."""
-    repeats = {}
+    """Return the refusal of a table without `data.person`. Columns whose values repeat as ids do come first."""
+    ranks = {}
     for name, column in (*samples.hidden, *samples.columns.items()):
+        is_number = name in samples.columns and not isinstance(column, Words)
         is_measured = not isinstance(column, Words) and (np.nan_to_num(column.values) % 1).any()
-        repeats[name] = 0 if is_measured else np.count_nonzero(count_values(column) > 1)
-    names = join_words(sorted(repeats, key=lambda name: -repeats[name]), MAX_LISTED_COLUMNS)
+        repeats = 0 if is_measured else np.count_nonzero(count_values(column) > 1)
+        ranks[name] = repeats < MIN_ROWS, is_number, -repeats
+    names = join_words(sorted(ranks, key=ranks.__getitem__), MAX_LISTED_COLUMNS)
     return (
         f"data.person is missing: set it to the column that tells which rows belong to one person or thing, or set "
         f'data.person = "{EACH_ROW}" if none has two rows. The columns are {names}'
