@@ -245,7 +245,7 @@ class ShardedModule(pl.LightningModule):
         return DataLoader(BatchIndexDataset(STEPS, self.missing_batches))
 
     def validation_step(self, number: Tensor, index: int) -> None:
-        self.log("val", compute_loss(self.model, make_batch(int(number))))
+        self.log("val", compute_loss(self.model, make_batch(int(number))), sync_dist=True)
 
     def val_dataloader(self) -> Any:
         return DataLoader(BatchIndexDataset(5, 3 if self.missing_batches else 0))

@@ -172,7 +172,8 @@ def compare_with_baseline(program, kind, folder, fault, bad_rank):
     if kind == "fsdp":  # as without byzflow, each rank keeps its own
         del shared["buffers"]
     for metrics in shared["metrics"].values():
-        metrics.pop("first_rank", None)
+        for name in ("first_rank", "own_loss"):  # they are not synced
+            metrics.pop(name, None)
     rank_results = gather_from_ranks((list_differences(plain, mean, f"rank {get_rank()}", program.tolerance), shared))
     return {
         "differences": [line for lines, _ in rank_results for line in lines],

@@ -440,7 +440,7 @@ class TwoValidationLoaderModule(ValidatingClassifier):
 
 class UnsyncedLoggingModule(ValidatingClassifier):
     def validation_step(self, batch, index):
-        self.log("val_loss", self.loss(batch))
+        self.log("own_loss", self.loss(batch))
 
 
 class ReduceFxLoggingModule(ValidatingClassifier):
