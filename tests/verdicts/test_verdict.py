@@ -232,6 +232,12 @@ def test_a_swapped_rare_outcome_is_named_and_other_class_shares_are_not(share, a
     assert [finding.participant for finding in verdict.findings] == (["east"] if is_named else [])
 
 
+def test_a_loss_that_rests_on_a_few_rare_samples_names_no_site():
+    losses = {"north": 0.045, "south": 0.048, "west": 0.047, "east": 0.12}
+    sites = {name: make_metrics_of_a_rare_outcome(loss / 5, 0.65) | {"loss": loss} for name, loss in losses.items()}
+    assert "east" not in str(judge_rounds([Round(1, list(sites), sites=sites)]))
+
+
 def test_a_class_that_only_one_site_reports_is_shown_if_the_model_misses_it():
     healthy = make_site_metrics(0.9)
     sites = {"north": healthy, "south": healthy, "east": healthy | {"recall/burn": 0.0}}

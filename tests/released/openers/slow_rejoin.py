@@ -7,7 +7,7 @@ from .tools import program, read_output, run_in_forks
 
 RUNS = {
     "people": ("data.person=patient",),
-    "columns": ("data.name=batches", "data.person=row"),
+    "columns": ("data.name=batches", "data.person=row", 'data.inputs=["dose"]'),  # the stored columns
     "schema": ("data.person=patient", "data.partition=own", "data.description=schema.toml", "data.name=visits/{}.csv"),
 }
 
