@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from byzflow.common.metric_names import drop_recalls
+from byzflow.common.metric_names import drop_recalls, hides_rare_classes
 from byzflow.common.name_lists import join_names
 from byzflow.verdicts.rounds import MAX_NAMES, Round
 from byzflow.verdicts.training import MIN_SITE_SAMPLES
@@ -196,8 +196,8 @@ def describe_metric_gaps(rounds: Sequence[Round]) -> str:
     for round in rounds:
         if round.evaluations:
             gaps.add(round.evaluations, round.evaluation_medians)
-        elif round.sites:  # the recall of a class may rest on one sample
-            gaps.add({name: drop_recalls(metrics) for name, metrics in round.sites.items()})
+        elif round.sites:  # a recall may rest on one sample, and so may the loss where a rare class is missed
+            gaps.add({name: drop_recalls(own) for name, own in round.sites.items() if not hides_rare_classes(own)})
     outdated = collect_last_evaluations(rounds).keys() - _collect_recent_evaluations(rounds).keys()
     return gaps.describe(outdated)
 
