@@ -73,6 +73,16 @@ def test_undeclared_differences_are_refused_once_they_show(scale: float, factor:
     assert len(strategy.audit) < rounds
 
 
+def test_f_replies_that_look_like_weights_do_not_prevent_the_refusal() -> None:
+    compute_step, f = make_client_step(INITIAL_WEIGHTS), CLIENTS // 2
+
+    def compute_client_reply(node: int, sent: Arrays) -> Arrays:
+        return {"w": 0.7 * sent["w"] if node < f else compute_step(node, sent["w"])}
+
+    with pytest.raises(FederationError, match="4 of 7 replies look like differences"):
+        train_model(Robust(DifferenceAddingFedAvg(), f=f), compute_client_reply, {"w": INITIAL_WEIGHTS})
+
+
 @pytest.mark.parametrize(("kind", "options"), [(FedAvg, {}), (FedAdam, {}), (FedAvgSubclass, {"differences": ()})])
 def test_weights_that_shrink_run_with_the_option_or_with_flowers_own_step(kind: Any, options: Any) -> None:
     strategy = Robust(kind(fraction_evaluate=0.0), **options)

@@ -99,9 +99,9 @@ SMALL = ARRAYS | {"a": np.array([1.0, 0])}
 
 @pytest.mark.parametrize(
     ("small", "large", "f", "is_refused"),
-    [(3, 2, 1, True), (3, 3, 1, False), (2, 0, 1, False), (4, 0, 2, False), (5, 4, 2, True), (1, 2, 0, False)],
+    [(3, 2, 1, True), (3, 3, 1, False), (2, 1, 1, True), (2, 0, 2, False), (3, 0, 2, True), (1, 2, 0, False)],
 )
-def test_only_a_majority_of_more_than_2f_differences_is_refused(small, large, f, is_refused):
+def test_only_a_majority_of_more_than_f_differences_is_refused(small, large, f, is_refused):
     replies = make_replies((small, SMALL), (large, ARRAYS))
     with pytest.raises(FederationError, match=f"{small} of {small + large}") if is_refused else nullcontext():
         ReplyReader(None, OwnStep()).check_replies(make_model().sent, replies, f, has_loss=False)

@@ -67,8 +67,9 @@ class ReplyReader(StoredPart):
         return frozenset(names)
 
     def check_replies(self, sent: SentModel, replies: Sequence[Reply], f: int, has_loss: bool) -> None:
-        """Raise FederationError if most replies, and more than 2f, look like differences that nobody has declared.
+        """Raise FederationError if most replies, and more than f, look like differences that nobody has declared.
 
+        So f clients can neither cause the refusal, nor prevent it among 2f + 1 by replies that look like weights.
         Only rounds whose replies clearly look like weights count as checked. Beside a tiny model, both look alike.
         """
         if not self._rounds_to_check:
@@ -79,7 +80,7 @@ class ReplyReader(StoredPart):
             near_zero += from_zero < CLEARLY_NEARER * from_model
             near_model += from_model < CLEARLY_NEARER * from_zero
         half = len(replies) // 2  # any minority may have gross faults, such as a model of zeros
-        if near_zero > max(2 * f, half):
+        if near_zero > max(f, half):
             raise FederationError(
                 f"{near_zero} of {len(replies)} replies look like differences or gradients. "
                 f"{_describe_answers(sent, has_loss)}"
