@@ -253,6 +253,42 @@ def test_a_random_layer_of_a_hook_is_refused_however_it_is_read(hook, use):
         assert "spare.weight anew" in send_arrays(grid, make_arrays(HEAD + STATISTICS)).error.reason
 
 
+def test_the_check_of_frozen_arrays_shows_no_failure_to_loggers_and_callbacks(tmp_path):
+    events = []
+
+    class Watch(pl.Callback):
+        def on_exception(self, trainer, module, error):
+            events.append(error)
+
+    class Logger(pl.loggers.CSVLogger):
+        def finalize(self, status):
+            events.append(status)
+
+    app = make_app(FineTuned, trainer=lambda _: {"callbacks": [Watch()], "logger": Logger(tmp_path)})
+    read_reply_weights(send_arrays(app, make_arrays(HEAD + STATISTICS)))
+    assert set(events) == {"success"}
+
+
+@pytest.mark.parametrize("hook", ["setup", "on_fit_start", "on_train_start", "on_train_epoch_start"])
+def test_a_random_layer_is_refused_if_a_hook_keeps_its_features(hook):
+    class Caching(RandomButUnused):
+        validation_step = RandomButUnused.training_step
+
+        def training_step(self, batch, index):
+            return cross_entropy(self.head(self.features), batch[1])
+
+    def train(select):
+        def cache(module, *_, **__):
+            features = module.backbone(torch.eye(4).repeat(2, 1))
+            module.features = select(features, module.pooler(features))
+
+        app = make_app(type("Caching", (Caching,), {hook: cache}), trainer={"num_sanity_val_steps": 1})
+        return send_arrays(app, make_arrays(HEAD + STATISTICS))
+
+    assert "frozen pooler.bias, pooler.weight anew" in train(lambda features, pooled: pooled).error.reason
+    read_reply_weights(train(lambda features, pooled: features))
+
+
 def test_a_random_layer_is_refused_without_lightnings_backward():
     class Manual(WithSpare):
         automatic_optimization = False

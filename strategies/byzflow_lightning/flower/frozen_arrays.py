@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, cast
 
@@ -44,7 +44,8 @@ def fit_and_check(fit: Fit, seed: int | None, received: Collection[str], context
         if seed is not None:  # it would give equal random arrays
             with suppress(_Built):
                 fit(None, [trial])
-        module, reply = fit(seed, [_RefuseRandomArrays(received, trial.checksums)])
+        with ExitStack() as modes:
+            module, reply = fit(seed, [_RefuseRandomArrays(received, trial.checksums, modes)])
         context.state[FROZEN_KEY] = ConfigRecord({**trial.checksums})
     checksums = compute_checksums(select_large_parameters(_list_frozen_arrays(module, received)))
     if constant := [text for name, text in checksums.items() if context.state[FROZEN_KEY].get(name) == text]:
@@ -71,6 +72,10 @@ class _TrialBuild(Callback):
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         self.checksums = compute_checksums(_list_frozen_arrays(pl_module, self._received))
         if self.checksums:
+            for logger in trainer.loggers:
+                logger.finalize("success")
+            trainer.loggers = []  # neither these nor the callbacks must see a failure
+            trainer.callbacks = []
             raise _Built
 
 
@@ -78,40 +83,57 @@ class _RefuseRandomArrays(Callback):
     """Raises ModelError for an array that differs from the trial's, unless the training replaces it, as a teacher's.
 
     Unused parameters are ordinary, such as a backbone's pooler, or the original of a head that an adapter has replaced.
-    So a parameter counts only if the first loss depends on it.
+    So a parameter counts only if the first loss depends on it, or a result that a hook has kept, as cached features.
+    `modes` holds what watches the module, and is closed if the fit fails.
     """
 
-    def __init__(self, received: Collection[str], trial: Mapping[str, str]) -> None:
+    def __init__(self, received: Collection[str], trial: Mapping[str, str], modes: ExitStack) -> None:
         self._received = received
         self._trial = trial
+        self._modes = modes
         self._random: dict[str, str] = {}  # checksums
-        self._watch: _ReadWatch | None = None
+        self._watch = _ReadWatch()
         self._has_seen_loss = False
 
-    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
-        checksums = compute_checksums(_list_frozen_arrays(pl_module, self._received))
-        self._random = dict(checksums.items() - self._trial.items())
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        self.on_fit_start(trainer, pl_module)  # the module's own `setup` may compute features already
         loop = trainer.fit_loop.epoch_loop
+        loop.run = partial(self._run_epoch, loop.run)
         loop.advance = partial(self._run_batch, trainer, loop.advance)
 
-    def _run_batch(self, trainer: Any, run_batch: Method, *args: Any) -> None:
+    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+        self._modes.close()
+        checksums = compute_checksums(_list_frozen_arrays(pl_module, self._received))
+        self._random = dict(checksums.items() - self._trial.items())
+        self._start_watch(trainer)
+
+    def _start_watch(self, trainer: Any) -> dict[str, Tensor]:
+        """Follow the random parameters until `modes` is closed, and return them; nothing after the first loss."""
         is_first = not (self._has_seen_loss or trainer.global_step)
         parameters = self._list_random(trainer.lightning_module, are_parameters=True) if is_first else {}
-        if not parameters:
+        if parameters:
+            self._watch.follow(parameters)
+            for mode in skip_compiled_code(), self._watch, _ExportWatch(self._watch):
+                self._modes.enter_context(mode)
+        return parameters
+
+    def _run_epoch(self, run: Method, *args: Any) -> None:
+        self._modes.close()  # before other code starts to watch a batch
+        self._watch.needed |= self._watch.list_used_by_kept_results()
+        self._watch.used.clear()
+        run(*args)
+
+    def _run_batch(self, trainer: Any, run_batch: Method, *args: Any) -> None:
+        with self._modes:
+            parameters = self._start_watch(trainer)
             run_batch(*args)
-            return
-        watch = self._watch = _ReadWatch(parameters)
-        with skip_compiled_code(), watch, _ExportWatch(watch):
-            run_batch(*args)
-        self._watch = None
         # If the module has bypassed `manual_backward`, any result may be in its loss.
-        used = watch.needed if self._has_seen_loss else watch.needed | watch.used
-        self._refuse_unchanged({name: parameters[name] for name in used})
+        used = self._watch.needed if self._has_seen_loss else self._watch.needed | self._watch.used
+        self._refuse_unchanged({name: parameters[name] for name in used & parameters.keys()})
 
     def on_before_backward(self, trainer: Any, pl_module: Any, loss: Tensor) -> None:
         self._has_seen_loss = True
-        if self._watch is not None:
-            self._watch.needed |= self._watch.list_used_by(loss)
+        self._watch.needed |= self._watch.list_used_by(loss)
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         self._refuse_unchanged(self._list_random(pl_module, are_parameters=False))
@@ -137,17 +159,22 @@ class _ReadWatch(DispatchMode):  # type: ignore[no-untyped-call]
 
     supports_higher_order_operators = True  # such as `torch.cond`, which then counts as one operation
 
-    def __init__(self, arrays: Mapping[str, Tensor]) -> None:
+    def __init__(self) -> None:
         super().__init__()
         self.used: set[str] = set()
         self.needed: set[str] = set()  # by a loss, or by code that cannot be followed
         self._sources = cast(Names, WeakIdKeyDictionary())  # the arrays from which a result is computed
         self._uses = cast(Names, WeakIdKeyDictionary())  # those of them that were used on the way
+
+    def follow(self, arrays: Mapping[str, Tensor]) -> None:
         for name, array in arrays.items():
             self._sources.setdefault(_get_memory(array), set()).add(name)
 
     def list_used_by(self, result: Tensor) -> set[str]:
         return set(self._uses.get(_get_memory(result), ()))
+
+    def list_used_by_kept_results(self) -> set[str]:
+        return set[str]().union(*self._uses.values())
 
     def list_sources(self, result: Tensor) -> set[str]:
         return set(self._sources.get(_get_memory(result), ()))
