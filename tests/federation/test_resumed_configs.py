@@ -173,7 +173,7 @@ CHANGES = {
         "min_rows": 9,
         "person": "c",
         "standardize": [1.0, 2.0],
-        "split": "person",
+        "split": "rows",
         "encoding": "utf-16",
     },
     "model": {"name": "mlp", "init_std": 0.5, "own_start": True},

@@ -115,7 +115,7 @@ def test_each_command_refuses_the_checkpoint_of_the_other(tmp_path):
 
 def test_the_settings_of_a_resumed_run_read_its_checkpoint_once(tmp_path, monkeypatch):
     (tmp_path / "rows.csv").write_text("a,label\n" + "".join(f"{row / 7},{row % 2}\n" for row in range(40)))
-    settings = {"nodes": {"count": 2}, "data": {"name": str(tmp_path / "rows.csv"), "label": "label"}}
+    settings = {"nodes": {"count": 2}, "data": {"name": str(tmp_path / "rows.csv"), "label": "label", "person": "row"}}
     config = parse_config(settings | {"federation": {"checkpoint": str(tmp_path), "resume": True}}, "file")
     build_federation(config, "star").train(1)
     loaded = []
