@@ -83,7 +83,8 @@ class ModuleWarnings:
         is_trained = changes > MAX_DECAY_RATIO * changes.max(0)
         heads = _list_rarely_trained(module, start, models, is_trained, f)
         # Measured by this peer's own change, which no attacker can scale.
-        own = changes[list(received.trained).index(index)]
+        row = list(received.trained).index(index)
+        own = changes[row]
         is_own = (own > 0) & ((changes > MAX_DECAY_RATIO * own).sum(0) <= f)
         own_heads = set(compress(module.layers, is_own)).intersection(heads)
         num_training = is_trained.any(1).sum()
@@ -92,7 +93,9 @@ class ModuleWarnings:
             self._warn(heads, problem, module.layers)
         if not is_early:
             return
-        self._own_heads.append(own_heads if num_training > 2 * f else set())
+        # A peer that changes everything in its first round may be faulty, and add noise to unused arrays.
+        may_be_faulty = not self._own_heads and is_trained[row, is_trained.any(0)].all()
+        self._own_heads.append(own_heads if num_training > 2 * f and not may_be_faulty else set())
         self._first_start = start if len(self._own_heads) < HEAD_ROUNDS else None
         if may_refuse and own_heads and self._own_heads == [own_heads] * HEAD_ROUNDS:
             patterns = json.dumps(summarize_names(heads, module.layers))

@@ -161,10 +161,11 @@ def test_sampled_heads_need_no_argument():
 @pytest.mark.parametrize("step", [0, 250, 1e6])
 def test_an_attacker_cannot_make_a_shared_layer_look_like_a_head(step):
     """With 250, only the attacker and peer 0 change the layer by more than a hundredth of the largest change."""
-    module = ModuleState(nn.Linear(1, 1))
-    start = module.read()._replace(parameters=torch.zeros(2))
+    module = ModuleState(nn.ParameterList(torch.zeros(1) for _ in range(3)))
+    start = module.read()
     steps = [3, 1, 1, 1, step]
-    trained = {node: start._replace(parameters=torch.tensor([1.0, size])) for node, size in enumerate(steps)}
+    models = [torch.tensor([1.0, size, node == 4]) for node, size in enumerate(steps)]  # the last array is unused
+    trained = {node: start._replace(parameters=model) for node, model in enumerate(models)}
     warnings = ModuleWarnings(nn.Module(), module)
     for round in range(3):
         warnings.check_heads(Received(0, round, start, trained, (), ()), 0, f=2, may_refuse=True)
