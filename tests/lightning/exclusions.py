@@ -147,7 +147,7 @@ def resume_on_other_hosts(way, aggregator, identity="socket.gethostname"):
         return reducer, [line for line in lines if "afresh" in line]
 
     state = train_on_hosts("abcd", range(SAVED_STEP))[0].state_dict()
-    unnamed = {key: value for key, value in state.items() if key != "devices"}
+    unnamed = {key: value for key, value in state.items() if key not in ("devices", "evidence")}
     cases = {hosts: (hosts, state) for hosts in ("abcd", "abcx", "xbcd", "adcb")} | {"unnamed": ("abcx", unnamed)}
     reports = {}
     for name, (hosts, saved) in cases.items():

@@ -93,7 +93,7 @@ def judge_loops(name):
     early.load_state_dict(state)
     if name == "reducer":
         early = pickle.loads(pickle.dumps(early))
-    other = state | {"evidence": state["evidence"] | {"ranks": RANKS + 1}}
+    other = state | {"evidence": state["evidence"] | {"devices": dict.fromkeys(range(RANKS + 1), "")}}
     tools = [train_in_loop(make_tool(), range(STEPS)), train_in_loop(make_tool(), later, state)]
     tools += [train_in_loop(early, later), train_in_loop(make_tool(), later, other)]
     return list(map(judge, tools))

@@ -92,7 +92,7 @@ def test_a_stuck_worker_ends_with_its_rank(run_shutdown):
         ("while a worker has a lock", EVENT_STEP + 1, False),
         weekly_case("while all fetch", EVENT_STEP, True),
         ("while one fetches", EVENT_STEP + 1, True),
-        weekly_case("in validation", 2, False),
+        weekly_case("in validation", 1, False),
     ],
 )
 def test_ranks_save_a_checkpoint_after_sigterm_has_killed_their_workers(run_shutdown, case, step, is_resumable):

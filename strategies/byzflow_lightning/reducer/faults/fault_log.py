@@ -53,6 +53,7 @@ from byzflow_lightning.reducer.step_audit import (
     MIN_WEIGHED_STEPS,
     NONFINITE,
     Record,
+    clear_ranks,
     count_excused,
     count_joint_rejections,
     pack_record,
@@ -101,7 +102,8 @@ class FaultLog:
     _resumed_step: int | None = None  # that of the first backward pass
     _earlier_record: Record | None = None  # of the trainings before this one
     _loaded_record: Record | None = None  # of this training's steps before a resume
-    _loaded_ranks: int | None = None  # their number in a loaded state, until the training goes on
+    _loaded_devices: Mapping[int, str] | None = None  # of a loaded state, by rank, until the training goes on
+    _loaded_exclusions: Mapping[int, Fault] = {}  # by rank, until the aggregator repeats them
     _clipped_steps: Mapping[int, int] = {}  # by rank
     _skip_reasons: frozenset[str] = frozenset()
     _delays: Sequence[str] = ()  # a sentence for each slow rank
@@ -166,11 +168,7 @@ class FaultLog:
         """Note a backward pass, by which a loop without an optimizer counts its steps."""
         if self._counter is not None:
             self._counter.note_backward()
-        if self._loaded_ranks is not None:
-            has_other_ranks = self._loaded_ranks != len(self._places)
-            self._loaded_ranks = None
-            if has_other_ranks:
-                begin_training(self, self._earlier_record)
+        fit_loaded_evidence(self)
         if self._resumed_step is None:
             self._resumed_step = self.step
         self._failures = {
@@ -186,7 +184,15 @@ class FaultLog:
         `kind` is a word or two for the table, such as "replica". `evidence` is the observation, and `advice` the user's
         next step; both without a full stop. `step` is the current one by default.
         """
-        if self.is_writer:
+        if not self.is_writer:
+            return
+        if kind == EXCLUDED and rank in self._loaded_exclusions:  # the new log shows it, but it is no new fault
+            fault = self._loaded_exclusions[rank]
+            self._loaded_exclusions = _omit_ranks(self._loaded_exclusions, {rank})
+            keep_suspect(self, rank)
+            evidence = sanitize_line(evidence, MAX_TEXT_CHARS)
+            self._publish_fault(msgspec.structs.replace(fault, time=_format_now(), step=self.step, evidence=evidence))
+        else:
             self._write_fault(rank, kind, evidence, advice, self.step if step is None else step)
 
     def report_fatal_error(self, error: BaseException) -> None:
@@ -227,7 +233,7 @@ class FaultLog:
         if self._uuids.get(rank):
             evidence += f"; its GPU has the UUID {self._uuids[rank]}"
         fault = Fault(
-            time=datetime.now(UTC).isoformat(timespec="seconds"),
+            time=_format_now(),
             step=step,
             rank=rank,
             host=host,
@@ -239,6 +245,9 @@ class FaultLog:
         )
         earlier = [other for other in self._faults if (other.rank, other.kind) == (rank, kind)]
         self._faults = (*(other for other in self._faults if other not in earlier[1:]), fault)
+        self._publish_fault(fault, path)
+
+    def _publish_fault(self, fault: Fault, path: Path | None = None) -> None:
         log.warning("%s", fault.line())
         if self.file is not None or self.trainer is not None:
             self._append_to_file(fault, path or find_fault_file(self))
@@ -380,6 +389,7 @@ def begin_training(fault_log: FaultLog, record: Record | None = None) -> None:
     if has_loaded_evidence(fault_log):
         return
     fault_log._loaded_record = None
+    fault_log._loaded_exclusions = {}
     fault_log._faults = ()
     fault_log._suspects = {}
     fault_log._episodes = {}
@@ -399,14 +409,14 @@ def begin_training(fault_log: FaultLog, record: Record | None = None) -> None:
 
 def has_loaded_evidence(fault_log: FaultLog) -> bool:
     """Return whether a state was loaded, and its training has not gone on yet."""
-    return fault_log._loaded_ranks is not None
+    return fault_log._loaded_devices is not None
 
 
 def save_evidence(fault_log: FaultLog, record: Record) -> dict[str, Any]:
     """Return what the verdict has of this training, in built-in types. Only the rank that writes knows the faults."""
     coverage = fault_log._replay_coverage
     return {
-        "ranks": fault_log._loaded_ranks or len(fault_log._places),
+        "devices": dict(fault_log._loaded_devices or _identify_all_devices(fault_log)),
         "step": fault_log.step,
         "first_step": fault_log._resumed_step,
         "record": pack_record(_count_training(fault_log, record)),
@@ -424,12 +434,12 @@ def save_evidence(fault_log: FaultLog, record: Record) -> dict[str, Any]:
 
 
 def load_evidence(fault_log: FaultLog, evidence: Mapping[str, Any] | None, record: Record) -> None:
-    """Continue the verdict of `save_evidence`, unless the number of ranks has changed. `record` has other steps."""
+    """Continue the verdict of `save_evidence`. `record` has the steps of other trainings."""
     if evidence is None:
         return
-    fault_log._loaded_ranks = None
+    fault_log._loaded_devices = None
     begin_training(fault_log, record)
-    fault_log._loaded_ranks = evidence["ranks"]
+    fault_log._loaded_devices = evidence["devices"]
     fault_log.step = evidence["step"]
     fault_log._resumed_step = evidence["first_step"]
     fault_log._loaded_record = unpack_record(evidence["record"])
@@ -444,6 +454,39 @@ def load_evidence(fault_log: FaultLog, evidence: Mapping[str, Any] | None, recor
     fault_log._metric_gaps = evidence["metric_gaps"]
     if replays := evidence["replays"]:
         fault_log._replay_coverage = ReplayCoverage(**replays | {"seeded_dtypes": set(replays["seeded_dtypes"])})
+
+
+def fit_loaded_evidence(fault_log: FaultLog, excluded: Collection[int] = ()) -> None:
+    """Forget the loaded evidence on ranks that have another device, or that the user excludes. Call it in each step.
+
+    With another number of ranks, all of it is forgotten.
+    """
+    saved = fault_log._loaded_devices
+    if saved is None:
+        return
+    fault_log._loaded_devices = None
+    devices = _identify_all_devices(fault_log)
+    if saved.keys() != devices.keys():
+        begin_training(fault_log, fault_log._earlier_record)
+        return
+    cleared = {rank for rank in devices if devices[rank] != saved[rank] or rank in excluded}
+    fault_log._faults = tuple(fault for fault in fault_log._faults if fault.rank not in cleared)
+    fault_log._episodes = {key: value for key, value in fault_log._episodes.items() if key[0] not in cleared}
+    fault_log._suspects = _omit_ranks(fault_log._suspects, cleared)
+    fault_log._clipped_steps = _omit_ranks(fault_log._clipped_steps, cleared)
+    assert fault_log._loaded_record is not None
+    clear_ranks(fault_log._loaded_record, cleared)
+    changes = {fault.rank: fault for fault in fault_log._faults if fault.kind in (EXCLUDED, RETURNED)}
+    fault_log._loaded_exclusions = {rank: fault for rank, fault in changes.items() if fault.kind == EXCLUDED}
+
+
+def _identify_all_devices(fault_log: FaultLog) -> dict[int, str]:
+    ranks = list(fault_log._places)
+    return dict(zip(ranks, identify_devices(fault_log, ranks), strict=True))
+
+
+def _omit_ranks(by_rank: Mapping[int, Any], ranks: Collection[int]) -> dict[int, Any]:
+    return {rank: value for rank, value in by_rank.items() if rank not in ranks}
 
 
 def record_ending(fault_log: FaultLog, error: BaseException | None) -> None:
@@ -578,6 +621,10 @@ def _describe_training(fault_log: FaultLog, record: Record, excuses: Mapping[str
     if fault_log._replay_coverage is not None:
         training["replays"] = fault_log._replay_coverage.describe()
     return training
+
+
+def _format_now() -> str:
+    return datetime.now(UTC).isoformat(timespec="seconds")
 
 
 def _format_counts(counts: Counter[int]) -> str:

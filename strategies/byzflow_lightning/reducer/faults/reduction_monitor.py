@@ -36,6 +36,7 @@ from byzflow_lightning.reducer.faults.fault_log import (
     FaultLog,
     count_clipped,
     count_failures,
+    fit_loaded_evidence,
     gather_texts,
     keep_suspect,
     list_global_ranks,
@@ -377,6 +378,7 @@ class ReductionMonitor:
             self._statistics[ranks] = RankStatistics(len(ranks), self._memory_steps)
             if self._memory_steps == 1:  # with momentum, a cut gradient still counts in later steps
                 self._cuts[ranks] = CutHistory()
+        fit_loaded_evidence(self.fault_log, self._excluded)
         self.fault_log.note_backward()
         causes = {}
         is_scaled = reduction.may_overflow or reduction.loss_scale > 1
