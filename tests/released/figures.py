@@ -36,7 +36,7 @@ def compute_figures(release: str, group: str, name: str) -> Any:
     record = [FOLDER / release / MEANINGS] if has_stored_files(release, group) else []
     try:
         return import_module(f"{MEANINGS}.tools").run_program(import_module(f"{MEANINGS}.{group}"), name, *record)
-    except ByzflowError as error:
+    except (ByzflowError, RuntimeError) as error:  # the second is that of a failed command or process
         return f"raises {type(error).__name__}: {str(error)[:34]}"
 
 
