@@ -246,6 +246,7 @@ def test_nodes_settle_and_mark_as_a_run_does(tmp_path):
     values = {f"data.{key}": data.get(key) for key in ("name", "label", "partition", "train", "test", "features")}
     values["data.person"] = "row"
     values |= {"data.classes": None, "training.batch_size": None, "federation.rounds": None, "federation.quorum": 4}
+    values["data.person"] = "row"
     config = make_config(values | {"model.name": "linear", "aggregation.f": 1, "metrics.every": 10})
     processes = make_processes(make_deployment(config))
     asyncio.run(run_processes(processes.values()))
@@ -268,6 +269,7 @@ def test_the_file_keeps_an_early_round_if_the_fit_tests_far_worse(tmp_path):
         header = ",".join([*(f"gene_{k}" for k in range(128)), "level"])
         np.savetxt(tmp_path / "sites" / f"{site}.csv", table, "%.3f", ",", header=header, comments="")
     data = {"name": str(tmp_path / "sites"), "label": "level", "partition": "column:file", "task": "regression"}
+    data["person"] = "row"
     model = {"name": "linear", "file": str(tmp_path / "model.safetensors")}
     data["person"] = "row"
     settings = {"nodes": {"count": 4}, "aggregation": {"f": 1}, "data": data, "model": model}
