@@ -86,6 +86,8 @@ class ModuleWarnings:
         row = list(received.trained).index(index)
         own = changes[row]
         is_own = (own > 0) & ((changes > MAX_DECAY_RATIO * own).sum(0) <= f)
+        shared = set(compress(module.layers, (own > MAX_DECAY_RATIO * own.max()) & ~is_own))
+        heads = [name for name in heads if name not in shared]
         own_heads = set(compress(module.layers, is_own)).intersection(heads)
         num_training = is_trained.any(1).sum()
         problem = f"at most f={f} peers train some parameters ({{}}), so a robust mix discards that training"

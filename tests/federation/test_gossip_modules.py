@@ -171,6 +171,20 @@ def test_an_attacker_cannot_make_a_shared_layer_look_like_a_head(step):
         warnings.check_heads(Received(0, round, start, trained, (), ()), 0, f=2, may_refuse=True)
 
 
+def test_a_faulty_peer_cannot_add_a_shared_layer_to_the_offered_local():
+    """Only peer 0 trains the head. All train the body, and peer 4 takes a huge step there."""
+    module = ModuleState(nn.ParameterDict({name: torch.zeros(1) for name in ("body", "head", "norm")}))
+    start = module.read()._replace(parameters=torch.zeros(3))
+    steps = [[1.0, 1.0, 1.0], *[[1.0, 0.0, 1.0]] * 3, [1e6, 0.0, 1.0]]
+    trained = {node: start._replace(parameters=torch.tensor(step)) for node, step in enumerate(steps)}
+    warnings = ModuleWarnings(nn.Module(), module)
+    check = partial(warnings.check_heads, Received(0, 0, start, trained, (), ()), 0, f=1, may_refuse=True)
+    check()
+    check()
+    with pytest.raises(ModelError, match=r'local=\["head"\]'):
+        check()
+
+
 def test_unused_layers_and_idle_peers_are_no_reason_for_local(caplog):
     models = [make_network(unused=nn.Linear(4, 4)) for _ in range(3)]
     train_peers(models, lambda model, index: shift_model(model.body, float(index == 0)))
