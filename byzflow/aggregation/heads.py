@@ -43,7 +43,7 @@ def make_head_extras(receiver: Receiver, updates: RoundUpdates) -> dict[str, Any
     if receiver.heads is not None:
         return {HEADS: select_names(HEADS, updates.start or updates.models[0], receiver.heads)}
     if receiver.round_index < CHECKED_ROUNDS:
-        return {"refuse_heads": partial(_refuse_heads, _list_weights(updates))}
+        return {"refuse_heads": partial(_refuse_heads, receiver.host.name, _list_weights(updates))}
     return {}
 
 
@@ -72,12 +72,14 @@ def _list_weights(updates: RoundUpdates) -> list[str]:
     return [name for name, array in model.items() if name not in updates.buffers and is_floating(array)]
 
 
-def _refuse_heads(weights: Collection[str], unlearned: Sequence[str], inferred: Sequence[str], senders: int) -> None:
+def _refuse_heads(
+    host: str, weights: Collection[str], unlearned: Sequence[str], inferred: Sequence[str], senders: int
+) -> None:
     """Raise SpecError with both answers: the `heads` that learn these arrays, and those that are inferred."""
     all_heads = json.dumps(summarize_names([*inferred, *unlearned], weights))
     inferred_heads = json.dumps(summarize_names(inferred, weights))
     raise SpecError(
         f"{senders} senders change arrays that too few others train, such as {unlearned[0]!r}, so the model would not "
-        f"learn those: if they are the sites' heads, pass heads={all_heads}, and add those of absent sites; to "
-        f"discard these changes, pass heads={inferred_heads}"
+        f"learn those: if they are the sites' heads, pass heads={all_heads} to {host}, add those of absent sites, and "
+        f"remove frozen layers; to discard these changes, pass heads={inferred_heads}"
     )

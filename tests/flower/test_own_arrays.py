@@ -104,7 +104,7 @@ def test_heads_from_a_run_config_survive_a_pickle_and_are_learned(owners, is_par
 
 @pytest.mark.parametrize("is_partial", [False, True])
 def test_undeclared_heads_are_refused(is_partial):
-    with pytest.raises(SpecError, match=r'heads=\["xray.\*", "ct.\*", .*"skin.\*"\].*heads=\[\]'):
+    with pytest.raises(SpecError, match=r'heads=\["xray.\*", "ct.\*", .*"skin.\*"\] to Robust.*heads=\[\]'):
         train_heads(Robust(FedAvg(fraction_evaluate=0.0)), SITES, is_partial)
     robust = Robust.from_run_config(FedAvg(fraction_evaluate=0.0), {"robust-heads": "none"})
     assert train_heads(robust, SITES, is_partial)[HEADS[0]] == 0.5
