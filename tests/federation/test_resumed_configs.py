@@ -34,12 +34,12 @@ model = {{name = "softmax", file = "{MODEL}"}}
 """
 
 
-def write_table(folder, rows=480, seed=0, columns="abc"):
+def write_table(folder, rows=480, seed=0, columns="abc", noise=2):
     rng = random.Random(seed)
     lines = [",".join([*columns, "y"])]
     for _ in range(rows):
         numbers = [rng.gauss(0, 1) for _ in "abcde"]
-        label = int(numbers[0] + numbers[1] + 2 * numbers[4] > 0)
+        label = int(numbers[0] + numbers[1] + noise * numbers[4] > 0)
         lines.append(",".join([*(f"{numbers['abcd'.index(name)]:.3f}" for name in columns), str(label)]))
     (folder / "table.csv").write_text("\n".join(lines))
 
@@ -271,7 +271,7 @@ def test_a_replaced_table_needs_more_rounds(folder, caplog):
 def test_the_best_round_of_other_data_does_not_count(tmp_path):
     folder = make_folder(tmp_path / "run")
     first = describe_result(folder, {"model.keep": "best"})
-    write_table(folder, seed=1)
+    write_table(folder, seed=1, noise=1000)  # so that each later round scores worse
     later = describe_result(folder, {"model.keep": "best", "federation.rounds": 3, "training.server_lr": 1e-9})
     assert later[1] == "3"
     assert hash_tensors(load_file(folder / "model-earlier.safetensors")) == first[0]
