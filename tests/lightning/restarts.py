@@ -365,6 +365,9 @@ def read_results(folder):
         return leaves
 
     checkpoints = {file: torch.load(file, "cpu", weights_only=False) for file in folder.rglob("*.ckpt")}
+    callback_states = checkpoints[folder / "final.ckpt"]["callbacks"]
+    if "RankWatch" in callback_states:  # after `fit`, its log no longer has the Trainer's step
+        del callback_states["RankWatch"]["evidence"]["step"]
     return list_leaves("", {file: {key: checkpoint[key] for key in keys} for file, checkpoint in checkpoints.items()})
 
 

@@ -52,6 +52,7 @@ from byzflow_lightning.reducer.gathers import gather_on_host
 from byzflow_lightning.reducer.step_audit import (
     MIN_WEIGHED_STEPS,
     NONFINITE,
+    RECORD_COUNTS,
     Record,
     clear_ranks,
     count_excused,
@@ -73,16 +74,6 @@ CHECK_DEVICE = "if this repeats, test or replace the device"
 CHECK_HOST = "read its stack in stalls.txt, and check its host, its memory and its data source"
 CHECK_SPEED = "Next: compare the batch sizes, loaders, hosts and devices. A slow rank is no suspect."
 MAX_DELAYS = 2
-RECORD_COUNTS = (
-    "steps",
-    "skipped",
-    "weighed",
-    "rejected",
-    "ignored",
-    "_excuses",
-    "_padded_steps",
-    "_padded_rejections",
-)
 TWO_RANKS = "Two ranks have no majority, so wrong labels or wrongly scaled inputs can go unnoticed: use three or more."
 
 
