@@ -236,7 +236,7 @@ def _check_sender_state(operator: Operator) -> None:
     senders = range(len(rows))
     for _ in range(STATE_ROUNDS):
         result = operator.explain(rows, **make_sample_extras(operator, rows) | receiver.collect_extras(senders))
-        receiver.state = index_state_by_node(result.state, senders, receiver.state)
+        receiver.load_memory(index_state_by_node(result.state, senders, receiver.state))
         for name in get_sender_state(operator).keys() & result.state.keys():
             is_nan = any(entry is not None and entry.isnan().any() for entry in result.state[name])
             assert not is_nan, f"{operator}: state.{name} holds NaN, although all updates are finite"

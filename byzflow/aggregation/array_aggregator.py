@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 from byzflow.aggregation.choice import DEFAULT_NUM_ROUNDS
 from byzflow.aggregation.declared_sizes import check_sizes
 from byzflow.aggregation.participation import MIN_ASKED
-from byzflow.aggregation.receiver import Receiver, Step
+from byzflow.aggregation.receiver import Receiver, RoundFacts, Step
 from byzflow.aggregation.sent_updates import (
     PASS_START,
     SentUpdates,
@@ -49,11 +49,13 @@ class ArrayAggregator(StoredPart):
         rule: Tolerance,
         sizes: Mapping[Any, float] | None = None,
         buffer_names: Sequence[str | int] | None = None,
+        server_loss: Any = None,
         **options: Any,
     ) -> None:
         self.rule = rule
         self.sizes = sizes
         self.buffer_names = buffer_names
+        self.server_loss = server_loss
         self.receiver = Receiver.from_rule(rule, **options)
 
     def check_options(self, has_pool: bool) -> None:
@@ -62,7 +64,7 @@ class ArrayAggregator(StoredPart):
         if receiver.operator.needs_server_update:
             problem = f"{receiver.operator} needs an update of the server, which {receiver.host.name} lacks"
             raise SpecError(f"{problem}: use 'auto'")
-        receiver.check_options(has_pool)
+        receiver.check_options(self.server_loss, has_pool)
         if self.sizes is not None:
             check_sizes(self.sizes, receiver.operator, receiver.f)
 
@@ -77,26 +79,29 @@ class ArrayAggregator(StoredPart):
     def describe_form(self) -> str:
         return self.form if self.last_value is None else json.dumps(describe_form(self.last_value))
 
-    def aggregate(self, updates: Mapping[Any, Any], start: Any) -> tuple[Any, RoundRecord]:
+    def aggregate(self, updates: Mapping[Any, Any], start: Any, round_index: int) -> tuple[Any, RoundRecord]:
         """Return the value and the record of a round, as in `RobustServer.aggregate`. A refusal changes no state."""
         receiver = self.receiver
         senders = sorted(updates, key=node_sort_key)
-        before = self.members, receiver.operator, receiver.f
+        members = self.members
+        tolerance = {"operator": receiver.operator, "f": receiver.f}
         try:
-            self._count_members(senders)
-            sent = SentUpdates({node: updates[node] for node in senders}, self.structure, receiver, start, self.sizes)
+            self._count_members(senders, round_index)
+            ordered = {node: updates[node] for node in senders}
+            sent = SentUpdates(ordered, self.structure, receiver, self.server_loss, start, self.sizes)
             sent.separate_buffers(self.buffer_names, bool(receiver.f) and self.rule.policy.statistics != "median")
-            step, record = receiver.run_round(sent)
+            step, record = receiver.run_round(sent, RoundFacts(round_index, server_loss=self.server_loss))
             value = self._encode(sent, step, record.problem)
         except ByzflowError:
-            self.members, receiver.operator, receiver.f = before
+            self.members = members
+            receiver.load_state_dict(tolerance)
             raise
         self.last_value = value.copy() if isinstance(value, dict | list) else value  # the app may change its entries
         self.structure = sent.structure
         sizes = dict(zip(senders, sent.list_sizes(senders), strict=False))
         return value, replace(record, connected=tuple(senders), sizes=sizes)
 
-    def _count_members(self, senders: Sequence[Any]) -> None:
+    def _count_members(self, senders: Sequence[Any], round_index: int) -> None:
         """Count the members, from which the receiver chooses the round's f."""
         receiver = self.receiver
         rule = self.rule
@@ -106,18 +111,18 @@ class ArrayAggregator(StoredPart):
             members = members.union(senders)
         known = len(receiver.effects) + sum(node not in receiver.effects for node in senders)
         count = max(known, len(members), len(self.sizes or ()))
-        has_had_majority = receiver.round_index > 0 and receiver.f > 0  # then the others have only dropped out
+        has_had_majority = round_index > 0 and receiver.f > 0  # then the others have only dropped out
         if rule.chooses_f and count < MIN_ASKED and not has_had_majority:
-            unprotected = "f=0" if receiver.server_loss is None else f"f=0 without {receiver.host.loss_option}"
+            unprotected = "f=0" if self.server_loss is None else f"f=0 without {receiver.host.loss_option}"
             raise RowsError(
                 f"without f, a majority needs {MIN_ASKED} senders, got {count}: if more will come, pass f=1 to "
                 f"{receiver.host.name}; otherwise {unprotected}, which tolerates no faulty sender"
             )
         if rule.chooses_f:
-            if not receiver.round_index:
+            if not round_index:
                 self._check_first_round(asked)
             receiver.choose_f(asked, count, DEFAULT_NUM_ROUNDS, min_f=receiver.f)  # a loop may omit its dropouts
-            prefix = f"round {receiver.round_index + 1}"
+            prefix = f"round {round_index + 1}"
             receiver.log.log_tolerance(rule, receiver.f, asked, count, DEFAULT_NUM_ROUNDS, prefix)
         self.members = members
         receiver.record_sampling(asked, count)

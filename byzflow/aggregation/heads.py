@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from byzflow.aggregation.model_arrays import is_floating
+from byzflow.aggregation.receiver_view import ReceiverView
 from byzflow.aggregation.round_updates import RoundUpdates
 from byzflow.aggregation.trusted_nodes import is_plain_mean
 from byzflow.common.name_patterns import find_patterns, select_names, summarize_names
@@ -16,14 +17,11 @@ from byzflow.errors import SpecError
 from byzflow.operators import Operator
 from byzflow.verdicts.rounds import MAX_NAMES
 
-if TYPE_CHECKING:
-    from byzflow.aggregation.receiver import Receiver
-
 HEADS = "heads"
 CHECKED_ROUNDS = 3  # a later refusal would cost the training so far
 
 
-def can_declare_heads(receiver: Receiver) -> bool:
+def can_declare_heads(receiver: ReceiverView) -> bool:
     return receiver.host.has_heads and _learns_heads(receiver.operator)
 
 
@@ -36,7 +34,7 @@ def check_heads(operator: Operator, patterns: Sequence[str] | None) -> None:
         )
 
 
-def make_head_extras(receiver: Receiver, updates: RoundUpdates) -> dict[str, Any]:
+def make_head_extras(receiver: ReceiverView, updates: RoundUpdates) -> dict[str, Any]:
     """Return the declared arrays for the aggregator, or else the function by which it refuses undeclared ones."""
     if not updates.senders or not can_declare_heads(receiver):
         return {}
@@ -47,7 +45,7 @@ def make_head_extras(receiver: Receiver, updates: RoundUpdates) -> dict[str, Any
     return {}
 
 
-def list_unlearned(receiver: Receiver, updates: RoundUpdates, frozen: FrozenArrays) -> dict[str, list[str]]:
+def list_unlearned(receiver: ReceiverView, updates: RoundUpdates, frozen: FrozenArrays) -> dict[str, list[str]]:
     """Return the patterns of each sender's arrays outside `heads` whose change the clipping has removed."""
     if not frozen or not can_declare_heads(receiver):
         return {}

@@ -5,20 +5,20 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 from logging import INFO, WARNING
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from byzflow.aggregation.receiver_view import ReceiverView
 from byzflow.aggregation.server_loss import MAX_VALIDATED
-
-if TYPE_CHECKING:
-    from byzflow.aggregation.receiver import Receiver
 
 SLOW_VALIDATION_S = 10.0
 REMEDIES = {MAX_VALIDATED: "set max_validated=4", "pool": "pass a pool of GPUs or other machines"}
 
 
 class LossCalls:
-    def __init__(self, receiver: Receiver) -> None:
+    def __init__(self, receiver: ReceiverView, server_loss: Any, pool: Any) -> None:
         self._receiver = receiver
+        self._server_loss = server_loss
+        self._pool = pool
         self._count = 0
         self._seconds = 0.0
         self._reported_seconds = 0.0
@@ -29,9 +29,9 @@ class LossCalls:
 
     def compute_losses(self, models: Iterable[Any]) -> list[Any]:
         self._last_time = time.perf_counter()
-        if self._receiver.pool is not None:
-            return list(self._receiver.pool.compute_losses(models, self._record_call))
-        return [self._record_call(self._receiver.server_loss(model)) for model in models]
+        if self._pool is not None:
+            return list(self._pool.compute_losses(models, self._record_call))
+        return [self._record_call(self._server_loss(model)) for model in models]
 
     def log_cost(self) -> None:
         if self._count:

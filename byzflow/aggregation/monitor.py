@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from logging import WARNING
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from byzflow.aggregation import absent_senders, suspects
 from byzflow.aggregation.exclusion import (
@@ -18,6 +18,7 @@ from byzflow.aggregation.exclusion import (
     report_server_loss,
     report_state,
 )
+from byzflow.aggregation.receiver_view import ReceiverView
 from byzflow.aggregation.sender_history import declares_history
 from byzflow.aggregation.state import update_table
 from byzflow.aggregation.trusted_nodes import is_plain_mean
@@ -28,9 +29,6 @@ from byzflow.records.record import Basis
 from byzflow.verdicts.evidence import FILTERED, SENTENCES, Source, is_credible
 from byzflow.verdicts.protection import UNSUITABLE, WRONG
 from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
-
-if TYPE_CHECKING:
-    from byzflow.aggregation.receiver import Receiver
 
 
 class Findings(NamedTuple):
@@ -78,36 +76,38 @@ class Monitor:
 
     def observe_round(
         self,
-        receiver: Receiver,
+        receiver: ReceiverView,
         result: Aggregation,
         senders: Sequence[Any],
         exclusions: Mapping[Any, Exclusion] | None,
         updates: Observation | None,
-    ) -> None:
-        """Update the evidence on a round's senders, after the receiver has stored the aggregator's state."""
+    ) -> Mapping[Any, Any]:
+        """Return the evidence after a round, whose aggregator's state the receiver has stored."""
+        evidence = get_evidence(receiver.state)
         doubt, warning = _find_loss_doubt(receiver)
         if warning:
             receiver.log.log_once(doubt, WARNING, warning)
         self._step = receiver.round_index, _inspect_step(receiver, result, senders, updates)
         self._senders = senders
         if updates is not None and not receiver.is_outvoted:  # beside such a majority, the honest would stand out
-            _compare_updates(receiver, senders, exclusions, updates, doubt)
+            evidence = _compare_updates(receiver, senders, exclusions, updates, doubt)
             frozen = {name: [senders[row] for row in rows] for name, rows in result.frozen}
             facts = receiver.operator, receiver.round_f, updates, frozen, result.value, receiver.host
             for line in self._warnings.list_warnings(*facts):
                 receiver.log.write(WARNING, line)
         if self._standings is not None:
-            self._standings.update(senders, exclusions or {}, receiver.evidence)
+            self._standings.update(senders, exclusions or {}, evidence)
             if exclusions is None:  # an app may have changed its aggregator
                 self._standings.excluded.clear()
+        return evidence
 
     def forget_standings(self) -> None:
         self._standings = None
 
-    def judge_nodes(self, receiver: Receiver) -> Findings:
+    def judge_nodes(self, receiver: ReceiverView) -> Findings:
         """Return the findings on all members, also on those that were not asked."""
         operator = receiver.operator
-        evidence = receiver.evidence
+        evidence = get_evidence(receiver.state)
         standings = self._standings
         if standings is None or not receiver.owns_state or may_change_in_absence(operator):
             standings = self._standings = Standings()
@@ -132,7 +132,7 @@ class Monitor:
         self._senders = state["senders"]
         self._warnings.load_state_dict(state["warnings"])
 
-    def _make_basis(self, receiver: Receiver, doubt: str) -> Basis:
+    def _make_basis(self, receiver: ReceiverView, doubt: str) -> Basis:
         operator = receiver.operator
         index, step = self._step
         basis = step.copy() if index == receiver.round_index else Basis()
@@ -151,18 +151,24 @@ class Monitor:
             basis["is_loss_of_sites"] = False
         if doubt:
             basis["doubt"] = doubt
-        if "loss" not in basis and suspects.lacks_agreement(receiver.evidence):
+        if "loss" not in basis and suspects.lacks_agreement(get_evidence(receiver.state)):
             basis["lacks_agreement"] = True
         return basis
 
 
+def get_evidence(state: Mapping[str, Any]) -> Mapping[Any, Any]:
+    """Return the monitor's part of a receiver's state."""
+    evidence: Mapping[Any, Any] = state.get(suspects.STATE_KEY, {})
+    return evidence
+
+
 def _compare_updates(
-    receiver: Receiver,
+    receiver: ReceiverView,
     senders: Sequence[Any],
     exclusions: Mapping[Any, Exclusion] | None,
     updates: Observation,
     doubt: str,
-) -> None:
+) -> Mapping[Any, Any]:
     operator = receiver.operator
     state = receiver.state
     damped = list_damped(operator, state, senders)
@@ -175,14 +181,13 @@ def _compare_updates(
     ratings = suspects.Ratings(receiver.round_f, damped, list_harmful(operator, state, senders))
     checksums = [zlib.crc32(model.data) for model in updates.models]
     claims = updates.sizes, updates.losses, screened, checksums, receiver.trusted, validation, ratings
-    judged = suspects.judge_updates(updates.sample, updates.senders, receiver.evidence, *claims, updates.models)
-    evidence = update_table(receiver.evidence, judged)
+    judged = suspects.judge_updates(updates.sample, updates.senders, get_evidence(state), *claims, updates.models)
+    evidence = update_table(get_evidence(state), judged)
     absent_senders.shorten_evidence(evidence, len(senders))
-    if evidence:
-        state[suspects.STATE_KEY] = evidence
+    return evidence
 
 
-def _find_loss_doubt(receiver: Receiver) -> tuple[str, str]:
+def _find_loss_doubt(receiver: ReceiverView) -> tuple[str, str]:
     """Return why the validation loss accuses nobody, and a warning about it. Each may be ""."""
     check = receiver.loss_check
     if check.is_wrong:
@@ -193,7 +198,7 @@ def _find_loss_doubt(receiver: Receiver) -> tuple[str, str]:
     return "", check.warning or check.describe_rounding()
 
 
-def _select_judged(receiver: Receiver, reasons: dict[Any, str]) -> dict[Any, str]:
+def _select_judged(receiver: ReceiverView, reasons: dict[Any, str]) -> dict[Any, str]:
     if receiver.members is None and not receiver.trusted:
         return reasons.copy()
     members = reasons if receiver.members is None else receiver.members
@@ -201,7 +206,7 @@ def _select_judged(receiver: Receiver, reasons: dict[Any, str]) -> dict[Any, str
 
 
 def _inspect_step(
-    receiver: Receiver, result: Aggregation, senders: Sequence[Any], updates: Observation | None
+    receiver: ReceiverView, result: Aggregation, senders: Sequence[Any], updates: Observation | None
 ) -> Basis:
     basis = Basis()
     if result.votes:

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from byzflow.aggregation.exclusion import can_exclude, list_damped, list_exclusions
 from byzflow.aggregation.monitor import Findings
+from byzflow.aggregation.receiver_view import ReceiverView
 from byzflow.aggregation.state import ByNode
 from byzflow.verdicts.evidence import SENTENCES, Source
 from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
-
-if TYPE_CHECKING:
-    from byzflow.aggregation.receiver import Receiver
 
 EXCLUDED_ROUNDS = "excluded rounds"
 DISTANT = "distant neighbours"  # the excluded ones that no lag explains
@@ -27,24 +25,28 @@ class NeighbourMonitor:
     """Each neighbour that only a possible lag keeps from being suspect, with this peer's vote and the evidence."""
     _can_lag = False
 
-    def note_distant(self, receiver: Receiver, senders: Iterable[Any], is_distant: Callable[[Any], bool]) -> None:
-        """Note the excluded neighbours that are too far away for a lag. Call it before a round on a sparse graph."""
+    def find_distant(
+        self, receiver: ReceiverView, senders: Iterable[Any], is_distant: Callable[[Any], bool]
+    ) -> dict[str, ByNode]:
+        """Return the state's entry of the excluded neighbours that are too far away for a lag, if it has changed."""
         self._can_lag = True
         before = receiver.state.get(DISTANT, {})
-        distant = list(receiver.list_exclusions(before))
-        distant += [node for node in receiver.list_exclusions(senders) if node not in distant and is_distant(node)]
-        if distant != list(before):  # others may share the state, so it gets a new dict
-            receiver.state = receiver.state | {DISTANT: ByNode(dict.fromkeys(distant, True))}
+        distant = list(list_exclusions(receiver.operator, receiver.state, before) or ())
+        excluded = list_exclusions(receiver.operator, receiver.state, senders) or {}
+        distant += [node for node in excluded if node not in distant and is_distant(node)]
+        return {} if distant == list(before) else {DISTANT: ByNode(dict.fromkeys(distant, True))}
 
-    def count_exclusions(self, receiver: Receiver, senders: Sequence[Any], excluded: Collection[Any] | None) -> None:
-        """Only a gossip rule ignores brief exclusions itself."""
+    def count_exclusions(
+        self, receiver: ReceiverView, senders: Sequence[Any], excluded: Collection[Any] | None
+    ) -> dict[str, ByNode]:
+        """Return the state's entry of the excluded rounds. Only a gossip rule ignores brief exclusions itself."""
         if excluded is None or receiver.operator.starts_from_own:
-            return
+            return {}
         before = receiver.state.get(EXCLUDED_ROUNDS, {})
         absent = {node: before[node] for node in before.keys() - set(senders)}
-        receiver.state[EXCLUDED_ROUNDS] = ByNode(absent | {node: before.get(node, 0) + 1 for node in excluded})
+        return {EXCLUDED_ROUNDS: ByNode(absent | {node: before.get(node, 0) + 1 for node in excluded})}
 
-    def judge_nodes(self, receiver: Receiver, neighbours: Sequence[Any]) -> Findings | None:
+    def judge_nodes(self, receiver: ReceiverView, neighbours: Sequence[Any]) -> Findings | None:
         """Return the findings; None if the aggregator keeps no evidence."""
         operator = receiver.operator
         exclusions = list_exclusions(operator, receiver.state, neighbours)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import partial
 from logging import INFO, WARNING
-from typing import Any, Self, final
+from typing import Any, ClassVar, NamedTuple, Self, final
 
 import numpy as np
 from torch import Tensor
@@ -19,11 +19,12 @@ from byzflow.aggregation.exclusion import list_exclusions, report_state
 from byzflow.aggregation.heads import HEADS, check_heads, list_unlearned, make_head_extras
 from byzflow.aggregation.loss_calls import LossCalls
 from byzflow.aggregation.model_arrays import is_floating
-from byzflow.aggregation.monitor import Findings, Monitor
+from byzflow.aggregation.monitor import Findings, Monitor, get_evidence
 from byzflow.aggregation.monitor_sample import sample_updates
 from byzflow.aggregation.neighbour_monitor import NeighbourMonitor
 from byzflow.aggregation.participation import aggregate_round, count_largest_minority
 from byzflow.aggregation.receiver_log import ReceiverLog
+from byzflow.aggregation.receiver_view import ReceiverView
 from byzflow.aggregation.round_updates import Arrays, Changes, RoundUpdates
 from byzflow.aggregation.running_statistics import RunningStatistics
 from byzflow.aggregation.server_loss import (
@@ -41,6 +42,7 @@ from byzflow.aggregation.suspects import STATE_KEY as EVIDENCE_KEY
 from byzflow.aggregation.tolerance import Tolerance
 from byzflow.aggregation.trusted_nodes import TRUSTED, can_trust, check_trusted
 from byzflow.aggregation.update_warnings import Observation
+from byzflow.common.attributes import StoredPart
 from byzflow.common.name_lists import node_sort_key
 from byzflow.common.name_patterns import list_patterns
 from byzflow.engine.declared_state import Exclusion
@@ -49,11 +51,24 @@ from byzflow.errors import ByzflowError, NotEnoughSenders, RowsError
 from byzflow.operators import Operator
 from byzflow.records.record import RoundRecord
 from byzflow.registry.auto import list_server_state, skip_filters
-from byzflow.registry.plugins import OWN_PACKAGES
-from byzflow.upgrade.rules import describe_change
+from byzflow.registry.plugins import is_built_in
+from byzflow.registry.policies import describe_change
 from byzflow.verdicts.hosts import RoundHost
 
 FEDERATION = RoundHost()
+
+
+class RoundFacts(NamedTuple):
+    """What a host knows of one round besides its updates."""
+
+    round_index: int
+    """Its number, from 0."""
+    members: Collection[Any] | None = None
+    """The current nodes, if nodes join and leave. A memory such as momentum drops those that left long ago."""
+    server_loss: Any = None
+    """The user's function, or its name on the pool."""
+    needs_audit: bool = True
+    """Whether to compute the senders' weights, and to monitor their updates."""
 
 
 @dataclass(frozen=True)
@@ -79,22 +94,29 @@ def _restore_common(models: Sequence[Arrays], f: int, name: Any, array: Any) -> 
 
 
 @final
-class Receiver:
+class Receiver(StoredPart):
     """The aggregator of one server or peer, its f, and all that it remembers of the senders.
+
+    Only the receiver assigns its attributes, which `tests/core/test_layout.py` enforces.
 
     Attributes
     ----------
     rule : chooses `operator` and `f` for each round; None if they are fixed.
     f, raised_f : the f from which each round starts, and that of the latest round if the aggregator has raised it.
-    state : the memory. A round changes only its own senders' entries, in place. It first copies a state that was set
-        from outside, or that `share_state` has returned. Keys with a space are no extras of the aggregator.
-    members : the current nodes, if nodes join and leave. A memory such as momentum drops those that left long ago.
-    server_loss : the user's function, or its name on the pool.
+    state : the memory. A round changes only its own senders' entries, in place. It first copies a state that was
+        loaded, or that `share_state` has returned. Keys with a space are no extras of the aggregator.
     heads : the patterns of the arrays that single sites train; None if the aggregator infers them.
     pool : with a loss, a `LossPool` computes it. Without one, a `RoundPool` aggregates.
-    needs_audit : whether to compute the senders' weights, and to monitor their updates.
     neighbours : only a peer has it. The first sender of its rounds is the peer itself.
     """
+
+    STORED: ClassVar = {
+        "operator": "operator",
+        "f": "f",
+        "raised_f": "raised_f",
+        "max_faulty": "_max_faulty",
+        "members": "_members",
+    }
 
     def __init__(
         self,
@@ -104,28 +126,30 @@ class Receiver:
         rule: Tolerance | None = None,
         host: RoundHost = FEDERATION,
         is_peer: bool = False,
-        server_loss: Any = None,
         max_validated: int | None = None,
         trusted: Collection[Any] = (),
         heads: Sequence[str] | None = None,
-        needs_audit: bool = True,
+        pool: Any = None,
+        format_line: Callable[[str], str] = str,
+        is_silent: bool = False,
     ) -> None:
         self.operator = operator
         self.f = f
         self.raised_f = 0
         self.rule = rule
         self.host = host
-        self.server_loss = server_loss
         self.max_validated = max_validated
         self.trusted = trusted
         self.heads = None if heads is None else list_patterns(HEADS, heads)
-        self.needs_audit = needs_audit
-        self.pool: Any = None
-        self.members: Collection[Any] | None = None
+        self.pool = pool
         self.state: dict[str, Any] = {}
-        self.log = ReceiverLog(host)
-        self.monitor = Monitor()
+        self.log = ReceiverLog(host, format_line, is_silent)
         self.neighbours = NeighbourMonitor() if is_peer else None
+        self._monitor = Monitor()
+        self._loss_check = LossCheck(host.loss_option)
+        self._members: Collection[Any] | None = None  # these three are those of the latest round
+        self._has_loss = False
+        self.needs_audit = True
         self._own_state: dict[str, Any] | None = None
         self._max_faulty = 0  # of all members, if the aggregator judges this round as a sample of them
 
@@ -133,9 +157,9 @@ class Receiver:
     def from_rule(cls, rule: Tolerance, **options: Any) -> Self:
         return cls(*rule.choose_operator(rule.first_f), rule=rule, **options)
 
-    def check_options(self, has_pool: bool, excluded: Collection[Any] = ()) -> None:
+    def check_options(self, server_loss: Any, has_pool: bool, excluded: Collection[Any] = ()) -> None:
         """Raise SpecError if the aggregator needs an option that is missing, or would ignore one."""
-        check_server_loss(self.operator, self.server_loss, has_pool=has_pool, option=self.host.loss_option)
+        check_server_loss(self.operator, server_loss, has_pool=has_pool, option=self.host.loss_option)
         check_max_validated(self.operator, self.max_validated)
         check_trusted(self.operator, self.trusted, excluded)
         check_heads(self.operator, self.heads)
@@ -158,46 +182,61 @@ class Receiver:
         is_judged = asked < members and self.operator.parts[-1].declare_traits().judges_samples
         self._max_faulty = count_largest_minority(members) if is_judged else 0
 
-    def run_round(self, updates: RoundUpdates) -> tuple[Step | None, RoundRecord]:
+    def run_round(self, updates: RoundUpdates, facts: RoundFacts) -> tuple[Step | None, RoundRecord]:
         """Turn the updates into a step, and judge their senders. Without a step, the memory stays as it is.
 
         Two paths of a `Federation` differ. Lock-step aggregates many peers in one call (`lockstep_batches`), and then
-        calls only `store_state` and `judge_nodes`. With a pool, `aggregate_on_pool` has the aggregate before this runs.
+        calls only `store_round`. With a pool, `aggregate_on_pool` has the aggregate before this runs.
         """
+        self._begin_round(facts)
         self.raised_f = 0
-        statistics = RunningStatistics(self, updates)
+        statistics = RunningStatistics(self.view, updates)
         try:
-            result = self._aggregate(updates, statistics)
+            result = self._aggregate(updates, statistics, facts.server_loss)
         except (NotEnoughSenders, RowsError) as error:
-            return None, self.skip_round(updates, error)
+            return None, self.skip_round(updates, facts, error)
         self._undo_overshoot(result, updates.origin)
         _record_rejections(updates, result.rejected)
         accepted = [row for row in range(len(updates.senders)) if row not in result.rejected]
-        exclusions = self.store_state(result.state, updates.senders)
-        observation = updates.observe(accepted) if self.needs_audit else None
-        self.monitor.observe_round(self, result, updates.senders, exclusions, observation)
+        exclusions = self._store_state(result.state, updates.senders)
+        observation = updates.observe(accepted) if facts.needs_audit else None
+        if evidence := self._monitor.observe_round(self.view(), result, updates.senders, exclusions, observation):
+            self.state[EVIDENCE_KEY] = evidence
         record = self._make_record(updates, result, accepted)
         changes = statistics.finish_round(result)
         counted_models = self._list_counted_models(updates, result, record)
         restore_common = partial(_restore_common, counted_models, self.round_f)
         return Step(result, changes, counted_models, restore_common, observation), record
 
-    def skip_round(self, updates: RoundUpdates, error: Exception) -> RoundRecord:
+    def skip_round(self, updates: RoundUpdates, facts: RoundFacts, error: Exception) -> RoundRecord:
         """Return the record of a round in which the model stays as it is."""
+        self._begin_round(facts)
         _record_rejections(updates, [row for row in range(len(updates.senders)) if updates.describe_fault(row)])
         return self._make_record(updates, None, (), updates.explain_failure(str(error)))
 
-    def _aggregate(self, updates: RoundUpdates, statistics: RunningStatistics) -> Aggregation:
+    def store_round(self, state: Mapping[str, Any], senders: Sequence[Any], facts: RoundFacts) -> None:
+        """Store the aggregator's next state from a round that was aggregated elsewhere."""
+        self._begin_round(facts)
+        self._store_state(state, senders)
+
+    def _begin_round(self, facts: RoundFacts) -> None:
+        self.log.round_index = facts.round_index
+        self._members = facts.members
+        self._has_loss = facts.server_loss is not None
+        self.needs_audit = facts.needs_audit
+
+    def _aggregate(self, updates: RoundUpdates, statistics: RunningStatistics, server_loss: Any) -> Aggregation:
         """Call the aggregator. If it raises f, the rest of the round uses that."""
-        loss_calls = LossCalls(self)
-        extras = make_head_extras(self, updates)
-        if self.server_loss is None or not updates.senders or not self.operator.needs_server_loss:
+        view = self.view()
+        loss_calls = LossCalls(view, server_loss, self.pool)
+        extras = make_head_extras(view, updates)
+        if server_loss is None or not updates.senders or not self.operator.needs_server_loss:
             extras |= self.collect_extras(updates.senders)
         else:
             extras |= self._prepare_validation(updates, statistics, loss_calls)
         if updates.start and updates.senders and skip_filters(self.operator).declare_traits().raises_f:
             extras["model_norm"] = _estimate_model_norm(updates)
-            if self.server_loss is None:
+            if server_loss is None:
                 extras["statistics_norms"] = statistics.measure_norms()
         result = updates.aggregate(extras)
         self.raised_f = int(report_state(self.operator, result.state).raised_f)
@@ -227,12 +266,12 @@ class Receiver:
                 del state[name]
         extras = state_to_extras(state, senders)
         if server_loss is not None:
-            extras[SERVER_LOSS] = self.loss_check.wrap_loss(server_loss, self.operator)
+            extras[SERVER_LOSS] = self._loss_check.wrap_loss(server_loss, self.operator)
         if self.max_validated is not None and MAX_VALIDATED in self.operator.accepts:
             extras[MAX_VALIDATED] = self.max_validated
         if self.trusted and TRUSTED in self.operator.accepts:
             extras[TRUSTED] = [node in self.trusted for node in senders]
-        if self.may_be_outvoted:
+        if self._max_faulty > self.f:  # this sample may have a faulty majority
             extras["max_faulty"] = self._max_faulty
             extras["list_absent_effects"] = partial(self._list_absent_effects, set(senders))
         return extras
@@ -240,13 +279,13 @@ class Receiver:
     def _list_absent_effects(self, senders: Collection[Any]) -> list[float]:
         """Return those of the current members. A removed attacker must not fill the place of another."""
         effects = self.effects
-        members = effects if self.members is None else self.members
+        members = effects if self._members is None else self._members
         entries = (effects.get(node) for node in members if node not in senders)
         return [entry.item() for entry in entries if entry is not None]
 
     def aggregate_rows(self, rows: Any, missing: int, **options: Any) -> Aggregation:
         """Call `aggregate_round`, on the pool if that has no losses to compute."""
-        is_local = self.pool is None or self.server_loss is not None
+        is_local = self.pool is None or self._has_loss
         aggregate = aggregate_round if is_local else self.pool.aggregate_round
         try:
             return aggregate(self.operator, rows, missing, f=self.f, audit=self.needs_audit, **options)
@@ -268,17 +307,17 @@ class Receiver:
             if is_overshot.any():
                 change /= stretch
 
-    def store_state(self, state: Mapping[str, Any], senders: Sequence[Any]) -> dict[Any, Exclusion] | None:
+    def _store_state(self, state: Mapping[str, Any], senders: Sequence[Any]) -> dict[Any, Exclusion] | None:
         """Store the aggregator's next state, log the changes, and return the exclusions among these senders."""
         earlier = self.list_exclusions(senders)
-        if not self.owns_state:
+        if self.state is not self._own_state:
             self.state = copy_tables(self.state)
-            self.monitor.forget_standings()
+            self._monitor.forget_standings()
         others = {name: value for name, value in self.state.items() if " " in name}
         self.state = self._own_state = update_state(state, senders, self.state) | others
         absent_senders.shorten_state(self.operator, self.state, self.evidence, len(senders))
-        if self.members is not None:
-            absent_senders.drop_departed(self.operator, self.state, self.members)
+        if self._members is not None:
+            absent_senders.drop_departed(self.operator, self.state, self._members)
         if self.operator.starts_from_own:
             absent_senders.drop_old_neighbours(self.operator, self.state)
         current = list_exclusions(self.operator, self.state, senders)
@@ -286,14 +325,20 @@ class Receiver:
             self.log.log_exclusions(earlier, current or {})
         else:
             self.log.log_exclusions(earlier, current or {}, peer=senders[0])
-            self.neighbours.count_exclusions(self, senders, current)
+            self.state |= self.neighbours.count_exclusions(self.view(), senders, current)
         return current
+
+    def note_distant(self, senders: Iterable[Any], is_distant: Callable[[Any], bool]) -> None:
+        """Note the excluded neighbours that are too far away for a lag. Call it before a round on a sparse graph."""
+        if self.neighbours is not None and (entry := self.neighbours.find_distant(self.view(), senders, is_distant)):
+            self.state = self.state | entry  # others may share the state, so it gets a new dict
 
     def judge_nodes(self, neighbours: Iterable[Any] = ()) -> Findings:
         """Return the findings on a server's members. A peer judges these neighbours instead."""
-        if self.neighbours is not None and (findings := self.neighbours.judge_nodes(self, list(neighbours))):
+        view = self.view()
+        if self.neighbours is not None and (findings := self.neighbours.judge_nodes(view, list(neighbours))):
             return findings
-        return self.monitor.judge_nodes(self)
+        return self._monitor.judge_nodes(view)
 
     def _make_record(
         self, updates: RoundUpdates, result: Aggregation | None, accepted: Sequence[int], problem: str = ""
@@ -305,7 +350,7 @@ class Receiver:
             facts["distances"] = _sum_by_sender(senders, result.distances, accepted)
             facts["votes"] = result.votes
             has_majority = len(accepted) > 2 * self.round_f and not facts["basis"].get("is_zero")
-            if has_majority and (unlearned := list_unlearned(self, updates, result.frozen)):
+            if has_majority and (unlearned := list_unlearned(self.view(), updates, result.frozen)):
                 facts["basis"]["unlearned"] = unlearned
         if self.trusted or can_trust(self.operator):
             facts["trusted"] = tuple(sorted(self.trusted, key=node_sort_key))
@@ -330,40 +375,36 @@ class Receiver:
         ignored = {*record.excluded, *record.rejected}
         models = [model for node, model in zip(updates.senders, updates.models, strict=True) if node not in ignored]
         # A named stage keeps its result, so it may only drop updates, or have lost the numbers by rounding.
-        *earlier, last = stages = list_stages(self.operator)
-        only_filters = all(getattr(stage, "drops_rows", False) or stage.name == "layerwise" for stage in earlier)
-        is_auto = bool(self.rule.policy.rule) and only_filters and not self.is_outvoted
-        is_auto &= last.name in ("mean", self.rule.policy.rule.partition("(")[0])  # an app may assign another rule
+        is_auto = self.rule.is_auto(self.operator) and not self.view().is_outvoted
         only_rounds = self.operator.shift_invariant and not (updates.has_sizes or result.votes)
-        only_rounds &= all(type(stage).__module__.partition(".")[0] in OWN_PACKAGES for stage in stages)
+        only_rounds &= all(map(is_built_in, list_stages(self.operator)))
         return models if (is_auto or only_rounds) and len(models) > self.round_f else []
+
+    def view(self) -> ReceiverView:
+        return ReceiverView(
+            operator=self.operator,
+            f=self.f,
+            raised_f=self.raised_f,
+            state=self.state,
+            owns_state=self.state is self._own_state,
+            members=self._members,
+            trusted=self.trusted,
+            heads=self.heads,
+            tolerates_minority=self.rule is not None and self.rule.tolerates_minority,
+            may_be_outvoted=self._max_faulty > self.f,
+            host=self.host,
+            log=self.log,
+            loss_check=self._loss_check,
+        )
 
     @property
     def round_index(self) -> int:
-        """The number of the round, from 0. The host sets it."""
+        """The number of the latest round, from 0."""
         return self.log.round_index
-
-    @round_index.setter
-    def round_index(self, index: int) -> None:
-        self.log.round_index = index
 
     @property
     def round_f(self) -> int:
         return self.raised_f or self.f
-
-    @property
-    def tolerates_minority(self) -> bool:
-        """Whether f is the largest minority of the round."""
-        return self.rule is not None and self.rule.tolerates_minority
-
-    @property
-    def may_be_outvoted(self) -> bool:
-        return self._max_faulty > self.f
-
-    @property
-    def is_outvoted(self) -> bool:
-        """Whether the aggregator has dropped most of the latest sample."""
-        return self.may_be_outvoted and report_state(self.operator, self.state).is_outvoted
 
     @property
     def effects(self) -> Mapping[Any, Any]:
@@ -372,17 +413,7 @@ class Receiver:
 
     @property
     def evidence(self) -> Mapping[Any, Any]:
-        """The monitor's part of the state."""
-        evidence: Mapping[Any, Any] = self.state.get(EVIDENCE_KEY, {})
-        return evidence
-
-    @property
-    def owns_state(self) -> bool:
-        return self.state is self._own_state
-
-    @cached_property
-    def loss_check(self) -> LossCheck:
-        return LossCheck(self.host.loss_option)
+        return get_evidence(self.state)
 
     def list_exclusions(self, nodes: Iterable[Any]) -> dict[Any, Exclusion]:
         return list_exclusions(self.operator, self.state, nodes) or {}
@@ -392,43 +423,40 @@ class Receiver:
         self._own_state = None
         return self.state
 
-    def fork(self) -> Receiver:
+    def fork(self, is_silent: bool = False) -> Receiver:
         """Return a receiver with the same memory, whose rounds change nothing here."""
         self.share_state()
         fork = copy(self)
         fork.log = copy(self.log)
-        fork.monitor = Monitor()
+        fork.log.is_silent |= is_silent
         fork.neighbours = copy(self.neighbours)
-        fork.loss_check = copy(self.loss_check)
+        fork._monitor = Monitor()
+        fork._loss_check = copy(self._loss_check)
+        fork._members = None  # it may travel to a worker, which the live members cannot
         return fork
+
+    def _get_parts(self) -> dict[str, Any]:
+        return {"log": self.log, "monitor": self._monitor, "loss_check": self._loss_check}
 
     def state_dict(self) -> dict[str, Any]:
         """Return all that the constructor does not give, without a private class. Pickles hold these keys."""
-        return {
-            "auto_rule": "" if self.rule is None else self.rule.policy.rule,
-            "operator": self.operator,
-            "f": self.f,
-            "raised_f": self.raised_f,
-            "max_faulty": self._max_faulty,
-            "members": self.members,
-            "memory": pack_tables(self.share_state()),
-            "log": self.log.state_dict(),
-            "monitor": self.monitor.state_dict(),
-            "loss_check": self.loss_check.state_dict(),
-        }
+        state = super().state_dict() | {key: part.state_dict() for key, part in self._get_parts().items()}
+        state["auto_rule"] = "" if self.rule is None else self.rule.policy.rule
+        return state | {"memory": pack_tables(self.share_state())}
+
+    def load_memory(self, memory: dict[str, Any]) -> None:
+        """Continue with a result of `share_state`. A round copies it before it changes anything."""
+        self.state = memory
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from a `state_dict`. "auto" continues with today's rule, and with the stored f."""
-        self.operator = state["operator"]
-        self.f = state["f"]
-        self.raised_f = state["raised_f"]
-        self._max_faulty = state["max_faulty"]
-        self.members = state["members"]
-        self.state = unpack_tables(state["memory"])
-        self.log.load_state_dict(state["log"])
-        self.monitor.load_state_dict(state["monitor"])
-        self.loss_check.load_state_dict(state["loss_check"])
-        if self.rule is not None and self.rule.policy.rule != state["auto_rule"]:
+        """Continue from a `state_dict`, or some of its keys. "auto" continues with today's rule, and the stored f."""
+        super().load_state_dict(state)
+        if "memory" in state:
+            self.load_memory(unpack_tables(state["memory"]))
+        for key, part in self._get_parts().items():
+            if key in state:
+                part.load_state_dict(state[key])
+        if self.rule is not None and self.rule.policy.rule != state.get("auto_rule", self.rule.policy.rule):
             self.operator, self.f = self.rule.choose_operator(self.f)
             if self.operator != state["operator"]:
                 self.log.write(INFO, describe_change(state["operator"], self.operator))

@@ -27,19 +27,19 @@ class ReceiverLog(StoredPart):
         "logged_tolerance": "_tolerance",
     }
     round_index = 0
-    is_silent = False
-    format_line: Callable[[str], str] | None = None
-    """Adds a host's prefix, or its names of nodes."""
     _subjects: Mapping[str, tuple[Any, ...]] = {}  # by kind of line
     _quiet_nodes = frozenset[Any]()
     _tolerance = (-1, INFO)  # f, and the level of its line
 
-    def __init__(self, host: RoundHost) -> None:
+    def __init__(self, host: RoundHost, format_line: Callable[[str], str] = str, is_silent: bool = False) -> None:
+        """`format_line` adds a host's prefix, or its names of nodes."""
         self._host = host
+        self._format_line = format_line
+        self.is_silent = is_silent
 
     def write(self, level: int, line: str) -> None:
         if not self.is_silent:
-            getLogger(self._host.logger).log(level, "%s", line if self.format_line is None else self.format_line(line))
+            getLogger(self._host.logger).log(level, "%s", self._format_line(line))
 
     def log_round(self, level: int, line: str) -> None:
         self.write(level, sanitize_line(f"round {self.round_index + 1}: {line}"))

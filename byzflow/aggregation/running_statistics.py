@@ -8,23 +8,22 @@ loss prefers that. Excluded senders may be honest, so they count in the limits.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from torch import Tensor
 
+from byzflow.aggregation.exclusion import list_exclusions
 from byzflow.aggregation.model_arrays import find_counters, find_statistics, find_variances
+from byzflow.aggregation.receiver_view import ReceiverView
 from byzflow.aggregation.round_updates import Changes, RoundUpdates
 from byzflow.aggregation.server_loss import Loss, measure_loss
 from byzflow.common.array_groups import group_arrays, join_group, split_group
 from byzflow.common.numerics import is_finite
 from byzflow.engine.result import Aggregation
 from byzflow.gram import Floats
-
-if TYPE_CHECKING:
-    from byzflow.aggregation.receiver import Receiver
 
 WIDE_LIMIT_FACTOR = 6.0
 # Without validation data, sites with this share of the sizes can already destroy the model.
@@ -40,8 +39,8 @@ MAX_RELATIVE_RISE = 0.25
 class RunningStatistics:
     """The statistics of one round. If the model has none, or they stay medians, all results are empty."""
 
-    def __init__(self, receiver: Receiver, updates: RoundUpdates) -> None:
-        self._receiver = receiver
+    def __init__(self, view_receiver: Callable[[], ReceiverView], updates: RoundUpdates) -> None:
+        self._view_receiver = view_receiver  # the aggregator may raise f, and exclude senders
         self._updates = updates
         self._validated: Changes = {}
         self._has_loss = False
@@ -58,7 +57,7 @@ class RunningStatistics:
 
     def average_changes(self, rejected: Collection[int] = ()) -> Changes:
         """Return the changes without the excluded senders, and without these rows."""
-        f = max(self._updates.buffer_f, self._receiver.raised_f)
+        f = max(self._updates.buffer_f, self._view_receiver().raised_f)
         return self._validated or self._average_arrays(f, is_plain=False, rejected=rejected)
 
     def measure_norms(self) -> list[float]:
@@ -73,7 +72,7 @@ class RunningStatistics:
 
     def finish_round(self, step: Aggregation) -> Changes:
         """Return the changes that accompany this update of the weights. A minority's are refused with its step."""
-        if self._receiver.is_outvoted:
+        if self._view_receiver().is_outvoted:
             return _make_zeros(self.average_changes(step.rejected))
         is_minority = len(self._updates.senders) <= self._updates.buffer_f
         if self._validated and is_minority and not any(array.any() for array in step.value.values()):
@@ -87,7 +86,7 @@ class RunningStatistics:
         num_senders = len(self._updates.senders)
         is_minority = num_senders <= self._updates.buffer_f
         start = _read_changes(self._updates.start, {}, self._names)
-        if not start or (is_minority and not self._receiver.tolerates_minority):
+        if not start or (is_minority and not self._view_receiver().tolerates_minority):
             return
         f = (num_senders - 1) // 2 if is_minority else self._updates.buffer_f
         changes = self._average_arrays(f, is_plain=True)
@@ -103,7 +102,7 @@ class RunningStatistics:
         if plain_loss < chosen_loss:
             self._validated = changes
             chosen_loss = plain_loss
-        if self._receiver.may_be_outvoted:
+        if self._view_receiver().may_be_outvoted:
             old_loss = measure_loss(loss, _make_zeros(changes))
             if math.isnan(chosen_loss) or chosen_loss > old_loss + MAX_RELATIVE_RISE * abs(old_loss):
                 self._validated = _make_zeros(changes)
@@ -114,8 +113,10 @@ class RunningStatistics:
             return {}
         senders = self._updates.senders
         member_sizes = self._updates.member_sizes
-        unused = {*self._receiver.list_exclusions(senders), *(senders[row] for row in rejected)}
-        is_trusted = np.array([node in self._receiver.trusted for node in senders])
+        receiver = self._view_receiver()
+        excluded = list_exclusions(receiver.operator, receiver.state, senders) or {}
+        unused = {*excluded, *(senders[row] for row in rejected)}
+        is_trusted = np.array([node in receiver.trusted for node in senders])
         sizes = np.array(self._choose_sizes(is_plain) or [1] * len(senders), float)
         shares = sizes / sizes.max() * [node not in unused for node in senders]
         max_usual_size = math.inf

@@ -78,10 +78,12 @@ class SentUpdates(RoundUpdates):
         updates: Mapping[Any, Any],
         structure: str,
         receiver: Receiver,
+        server_loss: Any,
         start: Any,
         sizes: Mapping[Any, float] | None,
     ) -> None:
         self._receiver = receiver
+        self._server_loss = server_loss
         self._expected = list(updates)
         self.missing = [node for node, update in updates.items() if update is None]
         self.has_sizes = sizes is not None
@@ -248,7 +250,7 @@ class SentUpdates(RoundUpdates):
     def _make_rows(self, models: Sequence[Mapping[Any, Leaf]]) -> Rows:
         weights = list(map(self._select_weights, models))
         operator = self._receiver.operator
-        may_keep_views = operator.needs_server_loss or self._receiver.server_loss is not None or operator.vector_names
+        may_keep_views = operator.needs_server_loss or self._server_loss is not None or operator.vector_names
         plain = None if may_keep_views or not weights else read_plain_rows(weights, borrow=True)
         return Rows.of(weights) if plain is None else Rows(*plain)
 
@@ -260,7 +262,7 @@ class SentUpdates(RoundUpdates):
 
         `original` has the arrays of which `start` has copies.
         """
-        loss = self._receiver.server_loss
+        loss = self._server_loss
         may_be_overwritten = loss is not None and self._receiver.pool is None and not is_validation_loss(loss)
         addresses = set(_list_addresses(original))
         for arrays in self.accepted.values():

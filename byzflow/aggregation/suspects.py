@@ -25,11 +25,11 @@ from byzflow.aggregation.changes import EXTREME_STRENGTH, MIN_SHARE_OF_FIRST_LOS
 from byzflow.aggregation.comparison import TINY, Comparison, Floats, compare_updates
 from byzflow.engine.declared_state import Exclusion, LossReport, read_evidence
 from byzflow.rows import MAX_MAGNITUDE
-from byzflow.upgrade.servers import infer_has_trained
 from byzflow.verdicts.evidence import (
     DISAGREES,
     PAUSED,
     PREVALENCE,
+    SENTENCES,
     STRONG,
     WEAK,
     Evidence,
@@ -274,7 +274,9 @@ def judge_updates(
 
 
 def _has_trained(state: Mapping[str, Any]) -> bool:
-    return bool(state["has trained"]) if "has trained" in state else infer_has_trained(state)
+    if "has trained" in state:
+        return bool(state["has trained"])
+    return bool(state.get("rounds")) and state.get("evidence") != SENTENCES[Source.ZERO]
 
 
 def _note_pause(before: Mapping[str, Any], is_trusted: bool) -> changes.SenderState:

@@ -33,12 +33,11 @@ def select_program(operator: Operator, run: Run, id: NodeId) -> Program:
 
 def make_aggregator(operator: Operator, run: Run) -> NodeAggregator:
     """Return the aggregator of the server, or of one peer."""
-    aggregator = NodeAggregator(operator, run.f, "own" if run.centre is None else "zero")
+    aggregator = NodeAggregator(operator, run.f, "own" if run.centre is None else "zero", trusted=run.trusted)
     aggregator.sample_weights = run.rounds.weights
     aggregator.sizes = run.rounds.sizes
     aggregator.examples = run.rounds._examples
-    aggregator.receiver.server_loss = run.server_loss
-    aggregator.receiver.trusted = run.trusted
+    aggregator.server_loss = run.server_loss
     aggregator.solver = run.solver
     aggregator.description = run.description
     return aggregator

@@ -36,7 +36,7 @@ from byzflow.operators import ROUND_START, Operator, RowsOperator
 from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.peers.network.quantized import QuantizedValues
 from byzflow.records.record import RoundRecord
-from byzflow.registry.plugins import OWN_PACKAGES
+from byzflow.registry.plugins import is_built_in
 from byzflow.rows import Rows
 from byzflow.upgrade.states import RemovedPart
 
@@ -65,7 +65,7 @@ def list_model_warnings(operator: Operator) -> list[str]:
     for stage in operator.parts:
         if stage.shift_invariant or stage.starts_from_own:
             continue
-        if type(stage).__module__.partition(".")[0] in OWN_PACKAGES:
+        if is_built_in(stage):
             for inner in list_inner_operators(stage):
                 warnings += list_model_warnings(inner)
         else:

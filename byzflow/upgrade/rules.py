@@ -84,10 +84,6 @@ def can_follow(saved: Mapping[str, Any], spec: str, is_auto: bool) -> bool:
     return rule == _remove_f(spec) or (is_auto and was_chosen)
 
 
-def describe_change(stored: object, current: object) -> str:
-    return f"the stored run used {stored}, and continues with {current}"
-
-
 def _read_f(spec: str) -> int:
     return max((int(match[1]) for match in F_PARAMETER.finditer(spec)), default=0)
 

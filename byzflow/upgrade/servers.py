@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from logging import getLogger
 from typing import Any
 
-from byzflow.upgrade.rules import describe_change, upgrade_spec, upgrade_state
+from byzflow.registry.policies import describe_change
+from byzflow.upgrade.rules import upgrade_spec, upgrade_state
 
 
 def upgrade_server_state(saved: Mapping[str, Any]) -> dict[str, Any]:
@@ -17,13 +18,6 @@ def upgrade_server_state(saved: Mapping[str, Any]) -> dict[str, Any]:
     if aggregator != stored and not saved.get("auto_rule"):
         getLogger("byzflow").warning("%s", describe_change(stored, aggregator))
     return {"form": "", **saved, "aggregator": aggregator, "memory": upgrade_state(saved["memory"])}
-
-
-def infer_has_trained(evidence: Mapping[str, Any]) -> bool:
-    """Return whether a sender has ever sent more than zeros. Up to 0.13, only the text of its evidence shows that."""
-    from byzflow.verdicts.evidence import SENTENCES, Source
-
-    return bool(evidence.get("rounds")) and evidence.get("evidence") != SENTENCES[Source.ZERO]
 
 
 def infer_trained_more(other: Mapping[str, Any], own: Mapping[str, Any]) -> bool:

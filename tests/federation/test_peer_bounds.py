@@ -365,9 +365,8 @@ def test_a_compressing_peer_sends_its_whole_model_only_to_one_that_lacks_it(has_
 @pytest.mark.parametrize(("distance", "rounds", "standing"), [(6, 3, "lags"), (6.1, 3, "suspect"), (6.1, 2, "unusual")])
 def test_a_neighbour_is_suspect_after_three_exclusions_beyond_three_own_steps(distance, rounds, standing, monkeypatch):
     exclusions = {1: Exclusion("reason", is_strong=True, agreement=-1.0)}
-    monkeypatch.setattr(neighbour_monitor, "list_exclusions", lambda *arguments: exclusions)
+    monkeypatch.setattr(neighbour_monitor, "list_exclusions", lambda _, __, nodes: {n: exclusions[n] for n in nodes})
     aggregator = NodeAggregator(parse("screened_mean", f=1), 1, "own")
-    aggregator.receiver.list_exclusions = lambda nodes: {node: exclusions[node] for node in nodes}
     aggregator.state[neighbour_monitor.EXCLUDED_ROUNDS] = {1: rounds}
     aggregator.measure_lag({1: torch.tensor([float(distance)])}, torch.tensor([2.0]), torch.zeros(1))
     findings = aggregator.receiver.judge_nodes([1])

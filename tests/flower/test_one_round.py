@@ -82,6 +82,7 @@ class FederationHost:
         policy = byzflow.RobustServer(aggregator, f, server_loss=loss)._receiver.operator
         self.server = NodeAggregator(resolve_aggregator(policy, f), f)
         self.loss = loss
+        self.rounds = 0
 
     def run_round(self, model, replies):
         def flatten(arrays):
@@ -96,8 +97,9 @@ class FederationHost:
         self.server.layers = {name: array.shape for name, array in model.items()}
         self.server.receiver.server_loss = self.loss and (lambda step: self.loss(add_step(step)))
         updates = {node: flatten(reply) - flatten(model) for node, reply in replies.items() if reply is not None}
-        outcome = self.server.aggregate(Heard(updates, tuple(replies.keys() - updates.keys())))
-        self.server.receiver.round_index += 1
+        heard = Heard(updates, tuple(replies.keys() - updates.keys()))
+        outcome = self.server.aggregate(heard, facts=self.server.describe_round(self.rounds))
+        self.rounds += 1
         weights = {node: weight for node, weight in outcome.weights.items() if node not in outcome.rejected}
         findings = outcome.excluded, outcome.suspects or {}, outcome.unusual, set(outcome.rejected)
         return model if outcome.value is None else add_step(outcome.value), weights, findings

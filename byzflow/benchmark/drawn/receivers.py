@@ -11,6 +11,7 @@ from typing import Any
 from torch import Tensor
 
 from byzflow.aggregation.layers import join_layers, split_extras, split_layers
+from byzflow.aggregation.participation import Neutral
 from byzflow.aggregation.server_loss import SERVER_LOSS
 from byzflow.aggregation.state import ByNode
 from byzflow.benchmark.drawn.clients import Clients
@@ -27,9 +28,10 @@ Vectors = Mapping[Any, Tensor]
 """By sender: updates for a server, and models in gossip."""
 
 
-def make_aggregator(clients: Clients, operator: Operator) -> NodeAggregator:
+def make_aggregator(clients: Clients, operator: Operator, max_validated: int | None = None) -> NodeAggregator:
     """Return the aggregator of the server, or of one peer."""
-    aggregator = NodeAggregator(operator, operator.declared, "own" if clients.task.topology else "zero")
+    neutral: Neutral = "own" if clients.task.topology else "zero"
+    aggregator = NodeAggregator(operator, operator.declared, neutral, max_validated=max_validated)
     aggregator.layers = clients.layers
     if not clients.task.topology:  # `Robust` always has named arrays, and the clients' numbers of examples
         aggregator.needs_layers = True
@@ -67,7 +69,7 @@ class Receiver:
         """Return whether an update has NaN or Inf, or the validation loss overflows with one."""
         if outcome.rejected:
             return True
-        loss = self.aggregator.receiver.server_loss
+        loss = self.aggregator.server_loss
         if loss is None:
             return False
         updates = {**self.vectors, **attacks}.values()
@@ -104,12 +106,12 @@ class Receiver:
         if self.has_validation:
             clients = self.clients
             samples = clients.validators_samples if self.has_validation == AT_SITES else clients.data.validation
-            aggregator.receiver.server_loss = partial(self._compute_update_loss, samples)
+            aggregator.server_loss = partial(self._compute_update_loss, samples)
         if aggregator.operator.declare_traits().raises_f:  # `Robust` passes these facts, and a `Federation` does not
-            aggregator.state["reported_examples"] = ByNode(enumerate(self.clients.sizes))
-            aggregator.state["model_norm"] = float(self.start.norm())
-        aggregator.receiver.round_index = self.round
-        return aggregator.aggregate(Heard(vectors, self.missing), own, self.weights, losses, start=start)
+            examples = ByNode(enumerate(self.clients.sizes))
+            aggregator.state |= {"reported_examples": examples, "model_norm": float(self.start.norm())}
+        facts = aggregator.describe_round(self.round)
+        return aggregator.aggregate(Heard(vectors, self.missing), own, self.weights, losses, start=start, facts=facts)
 
     def _collect_losses(self, vectors: Vectors) -> Mapping[Any, float] | None:
         """Return the losses of the received models on a peer's own batch."""

@@ -103,7 +103,13 @@ class Run:
     """The models, aggregators and attackers of one training, by receiver. The server's key is None."""
 
     def __init__(
-        self, task: Task, operator: Operator, case: str, validation: bool | str, observe: Observer | None
+        self,
+        task: Task,
+        operator: Operator,
+        case: str,
+        validation: bool | str,
+        observe: Observer | None,
+        max_validated: int | None = None,
     ) -> None:
         if case.endswith(BEYOND_F):
             task = replace(task, f=task.f + 1)
@@ -119,7 +125,7 @@ class Run:
         self.training = LocalTraining(self.clients, self.case)
         receivers: list[int | None] = [*range(task.clients)] if task.topology else [None]
         self.models = dict.fromkeys(receivers, self.clients.first_model)
-        self.aggregators = {node: make_aggregator(self.clients, operator) for node in receivers}
+        self.aggregators = {node: make_aggregator(self.clients, operator, max_validated) for node in receivers}
         if task.topology and takes_bridges(operator):
             for node, bridges in find_bridges(_make_graph(task)).items():
                 self.aggregators[int(node)].bridges = bridges
@@ -148,9 +154,9 @@ class Run:
     def _step_server(self, round: int, replies: Replies, faulty: list[int]) -> None:
         model, missing = self.models[None], tuple(self.clients.plans[round].missing)
         if self.has_validation == WITHOUT_F:
-            aggregator = self.aggregators[None]
-            aggregator.receiver.f = count_largest_minority(len(replies.sent) + len(missing))
-            aggregator.receiver.operator = self.operator.shrunk(self.operator.declared - aggregator.receiver.f)
+            f = count_largest_minority(len(replies.sent) + len(missing))
+            operator = self.operator.shrunk(self.operator.declared - f)
+            self.aggregators[None].receiver.load_state_dict({"operator": operator, "f": f})
         if self.task.sampled:
             self.aggregators[None].receiver.record_sampling(self.task.sampled, self.task.clients)
         inputs = self.clients, self.aggregators[None], round, model, replies.sent, missing
@@ -274,9 +280,7 @@ def run_cell(
 
     With `validation`, the server's aggregator gets a `server_loss`. `observe` sees each honest receiver's rounds.
     """
-    run = Run(task, make_operator(rule, task, validation), case, validation, observe)
-    for aggregator in run.aggregators.values():
-        aggregator.receiver.max_validated = max_validated
+    run = Run(task, make_operator(rule, task, validation), case, validation, observe, max_validated)
     scores = []
     site_scores = []
     successes = []

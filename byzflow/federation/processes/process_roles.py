@@ -87,10 +87,10 @@ class Server(NodeProcess):
         check_server_loss(deployment.operator, server_loss := getattr(self.model, "server_loss", None))
         if server_loss is not None:
             updates = deployment.exchange == "updates"
-            self.aggregator.receiver.server_loss = lambda step: self.model.compute_loss_after_step(step, updates)
+            self.aggregator.server_loss = lambda step: self.model.compute_loss_after_step(step, updates)
         self._set_aside = self.common.set_aside
         if self._set_aside:  # the others alone can be suspect
-            self.aggregator.receiver.members = self.common.contributors - self._set_aside
+            self.aggregator.members = self.common.contributors - self._set_aside
         self._going_back = GoingBack(deployment, self._saver)
         self._lacks_evaluation = False  # whether the newest checkpoint came before the report of its round
         self.done = self.next = self._resume_from_checkpoint()

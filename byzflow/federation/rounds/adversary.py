@@ -275,7 +275,7 @@ class Attacker:
             joint = await view.wait_for_vectors(JOINT_ATTACK, t, attackers[:1], self._patience)
             return joint.get(attackers[0])
         aggregator = server.aggregator.fork()  # it may travel to a worker, which the live members cannot
-        aggregator.receiver.members = None
+        aggregator.members = None
         aggregator.layers = aggregator.layers or run.layers
         preview = ServerPreview(aggregator, run.senders(audience.receiver, t), honest, attackers)
         vector = None

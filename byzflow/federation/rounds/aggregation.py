@@ -14,7 +14,7 @@ from byzflow.actors.subtask import Pool, SubTask
 from byzflow.aggregation.layers import Layers, join_layers, needs_layers
 from byzflow.aggregation.neighbour_monitor import LagVote
 from byzflow.aggregation.participation import Neutral, aggregate_round
-from byzflow.aggregation.receiver import Receiver, Step
+from byzflow.aggregation.receiver import Receiver, RoundFacts, Step
 from byzflow.errors import NotEnoughSenders, RowsError, SpecError
 from byzflow.federation.attack_inputs import Target
 from byzflow.learning.description.schema import Description
@@ -57,6 +57,7 @@ class NodeAggregator:
 
     Attributes
     ----------
+    server_loss, members : as in `RoundFacts`. That loss takes a step, (d,).
     layers : those of this node's own model. An aggregator that `needs_layers` gets views of the vectors by name.
     recorded : whether outcomes contain their inputs.
     sample_weights : the weight of each node, such as its number of samples, for aggregators that use it; 1 by default.
@@ -68,11 +69,16 @@ class NodeAggregator:
 
     __slots__ = (
         *("receiver", "neutral", "needs_layers", "layers", "recorded", "sample_weights", "sizes", "examples"),
-        *("bridges", "solver", "description", "last_weights", "_last_result"),
+        *("bridges", "solver", "description", "last_weights", "server_loss", "members", "_audit", "_last_result"),
     )
 
-    def __init__(self, operator: Operator, f: int = 0, neutral: Neutral = "zero", audit: bool = True) -> None:
-        self.receiver = Receiver(operator, f, is_peer=neutral == "own", needs_audit=audit)
+    def __init__(
+        self, operator: Operator, f: int = 0, neutral: Neutral = "zero", audit: bool = True, **options: Any
+    ) -> None:
+        self.receiver = Receiver(operator, f, is_peer=neutral == "own", **options)
+        self.server_loss: Any = None
+        self.members: Collection[NodeId] | None = None
+        self._audit = audit
         self.neutral = neutral
         self.needs_layers = needs_layers(operator)
         self.layers: Layers | None = None
@@ -97,7 +103,12 @@ class NodeAggregator:
 
     @state.setter
     def state(self, state: dict[str, Any]) -> None:
-        self.receiver.state = state
+        self.receiver.load_memory(state)
+
+    def describe_round(self, round_index: int | None = None, audit: bool | None = None) -> RoundFacts:
+        """Return the facts of a round. By default, it has the number of the latest one, and the constructor's audit."""
+        round_index = self.receiver.round_index if round_index is None else round_index
+        return RoundFacts(round_index, self.members, self.server_loss, self._audit if audit is None else audit)
 
     def aggregate(
         self,
@@ -107,8 +118,9 @@ class NodeAggregator:
         losses: PerNode = None,
         server: Any = None,
         start: Any = None,
+        facts: RoundFacts | None = None,
     ) -> Outcome:
-        """Return the outcome for the received vectors. The receiver's `server_loss` takes a step, (d,).
+        """Return the outcome for the received vectors. `facts` are a result of `describe_round`.
 
         `own` is the id and the vector of this node, which becomes the first row. `weights` are mixing weights, for an
         aggregator that uses them. `losses` are the losses of the vectors, as models, on the node's own batch. `server`
@@ -119,38 +131,37 @@ class NodeAggregator:
         these, more than f nodes must agree on the length.
         """
         keeps_bits = own is None and not self.recorded  # a ledger stores float32 copies
-        return self._run_round(self._decode(heard, own, weights, losses, server, start, keeps_bits))
+        updates = self._decode(heard, own, weights, losses, server, start, keeps_bits)
+        return self._run_round(updates, facts or self.describe_round())
 
-    async def aggregate_on_pool(self, pool: Pool, *inputs: Any) -> Outcome:
+    async def aggregate_on_pool(self, pool: Pool, *inputs: Any, facts: RoundFacts) -> Outcome:
         """Return the outcome of `aggregate(*inputs)`, computed by a worker. `server_loss` can only run here."""
         receiver = self.receiver
-        if receiver.server_loss is not None:
-            return self.aggregate(*inputs)
+        if self.server_loss is not None:
+            return self.aggregate(*inputs, facts=facts)  # type: ignore[misc]
         updates = self._decode(*inputs)
         options = updates.add_extras(receiver.collect_extras(updates.senders))
-        options = options | {"f": receiver.f, "audit": receiver.needs_audit}
+        options = options | {"f": receiver.f, "audit": facts.needs_audit}
         task = SubTask(aggregate_round, updates.args, options, name=str(self.operator), max_retries=1)
         try:
             updates.result = await pool.run_subtask(task)
         except (NotEnoughSenders, RowsError, SpecError) as problem:
-            return self._encode(updates, None, receiver.skip_round(updates, problem))
-        return self._run_round(updates)
+            return self._encode(updates, None, receiver.skip_round(updates, facts, problem))
+        return self._run_round(updates, facts)
 
-    def fork(self) -> NodeAggregator:
+    def fork(self, is_silent: bool = False) -> NodeAggregator:
         """Return a copy whose rounds change nothing here."""
         fork = copy(self)
-        fork.receiver = self.receiver.fork()
+        fork.receiver = self.receiver.fork(is_silent)
         return fork
 
     def preview(self, heard: Heard, server: Any = None) -> Outcome:
         """Return the outcome that `aggregate` would have, with weights. The memory does not change."""
-        trial = self.fork()
+        trial = self.fork(is_silent=True)
         trial.recorded = False
-        trial.receiver.needs_audit = True
-        trial.receiver.log.is_silent = True
         updates = trial._decode(heard, None, None, None, server, None, keeps_bits=True)
         updates.is_monitored = False
-        return trial._run_round(updates)
+        return trial._run_round(updates, self.describe_round(audit=True))
 
     def describe_target(self, honest: Sequence[NodeId], attackers: Sequence[NodeId]) -> Target:
         """Return this aggregator as an attack on the vectors of these honest nodes knows it."""
@@ -171,8 +182,7 @@ class NodeAggregator:
             origin = start.to(own)
             return bool(models[node].to(own).dist(origin) > MAX_LAG_STEPS * own.dist(origin))
 
-        if self.receiver.neighbours is not None:
-            self.receiver.neighbours.note_distant(self.receiver, models, is_distant)
+        self.receiver.note_distant(models, is_distant)
 
     @property
     def lag_votes(self) -> Sequence[LagVote]:
@@ -204,11 +214,11 @@ class NodeAggregator:
             updates.add_by_sender("sample_weights", self.sample_weights, 1.0)
         return updates
 
-    def _run_round(self, updates: VectorUpdates) -> Outcome:
+    def _run_round(self, updates: VectorUpdates, facts: RoundFacts) -> Outcome:
         try:
-            return self._encode(updates, *self.receiver.run_round(updates))
+            return self._encode(updates, *self.receiver.run_round(updates, facts))
         except (RowsError, SpecError) as problem:  # of an operator's settings, or of the solver
-            return self._encode(updates, None, self.receiver.skip_round(updates, problem))
+            return self._encode(updates, None, self.receiver.skip_round(updates, facts, problem))
 
     def _encode(self, updates: VectorUpdates, step: Step | None, record: RoundRecord) -> Outcome:
         facts: dict[str, Any] = {"lag_votes": self.lag_votes}
@@ -229,10 +239,11 @@ class NodeAggregator:
         receiver = self.receiver
         gradients = {str(node): vector for node, vector in updates.vectors.items() if node not in updates.rejected}
         before = receiver.state.get(SOLVER_STATE, {})
-        step, receiver.state[SOLVER_STATE] = take_server_step(
+        step, after = take_server_step(
             solver, aggregate, gradients, before, receiver.f, receiver.round_index, self.description
         )
-        if FIT in receiver.state[SOLVER_STATE]:  # the step no longer comes from the aggregate
+        receiver.load_memory(receiver.state | {SOLVER_STATE: after})
+        if FIT in after:  # the step no longer comes from the aggregate
             self.last_weights = {}
         return step
 

@@ -295,8 +295,7 @@ class NodeContext:
         self, aggregator: NodeAggregator, t: int, heard: Heard, own: Any, start: Any = None, weights: Any = None
     ) -> Outcome:
         """Return an outcome without reporting it. `start` and `weights` replace the round's first model and weights."""
-        aggregator.receiver.needs_audit = self.audits(t)
-        aggregator.receiver.round_index = t
+        facts = aggregator.describe_round(t, self.audits(t))
         if aggregator.neutral == "own" and not self.participant.byzantine and not is_valid_vector(own, None):
             own = await self.model()
         if aggregator.needs_layers and aggregator.layers is None:
@@ -325,8 +324,10 @@ class NodeContext:
             problem = "the server made no update of its own"
             return Outcome(operator=str(aggregator.operator), missing=heard.missing, problem=problem)
         if self.pool is None:
-            return aggregator.aggregate(heard, own_row, weights, losses, server, start)
-        return await aggregator.aggregate_on_pool(self.pool, heard, own_row, weights, losses, server, start)
+            return aggregator.aggregate(heard, own_row, weights, losses, server, start, facts)
+        return await aggregator.aggregate_on_pool(
+            self.pool, heard, own_row, weights, losses, server, start, facts=facts
+        )
 
     async def apply(self, step: Any, t: int) -> None:
         """Take the round's step, a flat vector (d,) that all nodes get; None changes nothing.

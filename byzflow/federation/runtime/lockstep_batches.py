@@ -251,11 +251,10 @@ def _screen_batch(
         context = contexts[k]
         aggregator = aggregators[k]
         senders = [context.id, *context.heard.values]
-        aggregator.receiver.round_index = context.round
         state = {name: part.split_table(after[name][k, : len(senders)]) for name, part in declared.items()}
         if is_sparse and ROUND_START in extras:
             aggregator.measure_lag(context.heard.values, context.own_vector, extras[ROUND_START][k])
-        aggregator.receiver.store_state(state, senders)
+        aggregator.receiver.store_round(state, senders, aggregator.describe_round(context.round))
         findings = aggregator.receiver.judge_nodes([*senders, *context.heard.failed])
         if totals.suspects is not None:
             totals.suspects |= findings.suspects or {}
@@ -264,7 +263,7 @@ def _screen_batch(
     for name in shared:
         for k in np.flatnonzero(~np.isnan(after[name][:, 0])).tolist():
             receiver = aggregators[k].receiver
-            receiver.state = {**receiver.state, name: torch.from_numpy(after[name][k].copy())}
+            receiver.load_memory(receiver.state | {name: torch.from_numpy(after[name][k].copy())})
     return batch
 
 

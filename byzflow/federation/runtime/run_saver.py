@@ -20,8 +20,9 @@ from byzflow.federation.runtime.probe_rounds import ProbeRounds
 from byzflow.federation.runtime.saved_run import Kind, SavedRun, read_solver_state
 from byzflow.federation.runtime.stored_history import StoredHistory
 from byzflow.operators import Operator
+from byzflow.registry.policies import describe_change
 from byzflow.upgrade.checkpoints import read_writer_state, upgrade_checkpoint
-from byzflow.upgrade.rules import can_follow, describe_change
+from byzflow.upgrade.rules import can_follow
 
 MODEL_WRITER, PROBES = "model_writer", "probe_rounds"
 

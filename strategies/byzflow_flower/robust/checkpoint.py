@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from logging import getLogger
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import Any, Protocol, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
@@ -21,6 +21,7 @@ from byzflow.errors import CheckpointError, FederationError, NotWritten
 from byzflow.verdicts.recovery import format_exclusion
 from byzflow.verdicts.rounds import FLOWER
 from byzflow_flower.arrays.npy import encode_array
+from byzflow_flower.robust.run import RobustRun, Wrapper
 from byzflow_flower.robust.run_settings import RunSettings
 from byzflow_flower.robust.sizes import NodeSizes
 from byzflow_flower.robust.start_call import StartCall
@@ -28,10 +29,6 @@ from byzflow_flower.robust.stored_metrics import EVALUATE, SERVER, TRAIN, Stored
 from byzflow_flower.robust.strategy_state import StrategyState
 from byzflow_flower.robust.wrapping import list_nested_strategies
 from byzflow_flower.upgrade import upgrade_checkpoint
-
-if TYPE_CHECKING:
-    from byzflow_flower.robust.run import RobustRun
-    from byzflow_flower.robust.strategy import Robust
 
 logger = getLogger("flwr")  # Flower's own
 Evaluate = Callable[[int, ArrayRecord], MetricRecord | None]
@@ -96,10 +93,10 @@ class ResumableRun(Strategy):
     FederationError : the checkpoint has another model, more rounds than this run, or as many with other settings.
     """
 
-    def __init__(self, robust: Robust, run: RobustRun, folder: RunFolder) -> None:
+    def __init__(self, robust: Wrapper, run: RobustRun, folder: RunFolder) -> None:
         self.strategy = robust
         self.file = folder.file
-        if run.resumable is not None:
+        if run.has_opened_checkpoint:
             raise FederationError(
                 f"a Robust runs only once with {self.file}: make a new Robust with the same folder to resume that run, "
                 "or with another folder to begin a new one"
@@ -311,7 +308,7 @@ class ResumableRun(Strategy):
             self._states[int(index)].restore(attributes)
 
 
-def _describe_options(robust: Robust, run: RobustRun) -> dict[str, Any]:
+def _describe_options(robust: Wrapper, run: RobustRun) -> dict[str, Any]:
     rule = run.rule
     options: dict[str, Any] = {"aggregator": str(rule.aggregator), "f": rule.f, "fraction": rule.fraction}
     options |= {name: sorted(nodes) for name, nodes in run.get_node_options().items()}

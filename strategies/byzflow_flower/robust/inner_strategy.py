@@ -8,13 +8,14 @@ from contextlib import nullcontext
 from dataclasses import replace
 from logging import getLogger
 from statistics import median_low
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import numpy as np
 from flwr.app import ArrayRecord, MetricRecord
 from flwr.serverapp.strategy import FedXgbBagging, FedXgbCyclic, Strategy
 
 from byzflow.aggregation.participation import LogBackoff
+from byzflow.aggregation.receiver import Receiver
 from byzflow.common.name_lists import insert_names, join_names
 from byzflow.errors import ArgumentError, FederationError, RowsError
 from byzflow.verdicts.rounds import MAX_NAMES
@@ -26,13 +27,10 @@ from byzflow_flower.robust.handover import Handover, StepFailed, call_evaluation
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.privacy import ServerNoise, allow_zero_step, find_privacy_wrappers
 from byzflow_flower.robust.replies import Reply
-from byzflow_flower.robust.scores import Scores, choose_score_f
+from byzflow_flower.robust.scores import Scores
 from byzflow_flower.robust.server_model import ServerModel
-from byzflow_flower.robust.step import StepResult
+from byzflow_flower.robust.step import RoundOptions, StepResult
 from byzflow_flower.robust.update_loss import choose_array_f
-
-if TYPE_CHECKING:
-    from byzflow_flower.robust.strategy import Robust
 
 logger = getLogger("flwr")  # Flower's own
 FIXED_CLIPPING = "DifferentialPrivacyServerSideFixedClipping"
@@ -172,7 +170,7 @@ class InnerStrategy:
                 raise RowsError(f"too few replies for {self._own_train}, whose clients seem to send differences")
 
     def finish_training(
-        self, result: StepResult, settings: Robust, buffer_rule: str, is_first: bool
+        self, result: StepResult, options: RoundOptions, receiver: Receiver, score_f: int
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Let the strategy apply a round's update, and return the next model and the metrics.
 
@@ -184,21 +182,22 @@ class InnerStrategy:
         if result.audit.kept_model:  # the reason why the aggregation failed, or ""
             return self._get_unchanged_model(), None
         replies = result.replies
-        f = settings._run.f
-        array_f = choose_array_f(settings._run.operator, f, len(replies))
+        f = receiver.round_f
+        array_f = choose_array_f(receiver.operator, f, len(replies))
         if self._noise is None:
-            self._model.match_returned_arrays(replies, array_f)
+            self._model.match_returned_arrays([reply.arrays for reply in replies], array_f)
         sizes = self._participants.list_declared_sizes([reply.node_id for reply in replies])
-        examples = sizes or self._cap_claimed_examples(replies, settings.examples_cap)
+        examples = sizes or self._cap_claimed_examples(replies, options.examples_cap)
         examples = examples[: len(replies)]  # declared sizes go on with those of missing nodes
-        self._model.buffers = self._compute_buffers(buffer_rule, result, array_f, examples)
+        self._model.buffers = self._compute_buffers(options.buffer_rule, result, array_f, examples)
         all_floats = bool(self._privacy_wrappers)
         model = self._model.apply_update(result.update, result.restore_common, all_floats)
         is_protected = not self._gets_own_replies and (self.metrics != "own" or self.is_plain_mean)
         is_steering = is_protected and self._is_train_overridden
-        handover = Handover(replies, self._collect_scores("train", replies, settings, is_steering), f, is_protected)
+        scores = self._collect_scores("train", replies, score_f, options.examples_cap, is_steering)
+        handover = Handover(replies, scores, f, is_protected)
         if self._gets_own_replies:
-            handover.set_models(self._model.with_client_arrays(reply, model) for reply in replies)
+            handover.set_models(self._model.with_client_arrays(reply.arrays, model) for reply in replies)
             handover.set_metric(self.weighted_by_key, examples)
         else:
             handover.set_models(model for _ in replies)
@@ -211,7 +210,7 @@ class InnerStrategy:
             with invalid_numbers, allow_zero_step(self._privacy_wrappers), noise_source:
                 arrays, metrics = handover.call_strategy(self._make_view(), result.audit.server_round, is_steering)
         except StepFailed as error:
-            if is_first and handover.has_honest_disagreement:
+            if options.is_first and handover.has_honest_disagreement:
                 raise FederationError(str(error)) from error.__cause__
             if self.repeats.should_log("train"):
                 logger.warning("aggregate_train: round %d changes nothing: %s", result.audit.server_round, error)
@@ -220,19 +219,19 @@ class InnerStrategy:
             return None, metrics
         return self._model.finalize_model(arrays), metrics
 
-    def finish_evaluation(self, server_round: int, replies: Sequence[Reply], settings: Robust) -> MetricRecord | None:
+    def finish_evaluation(
+        self, server_round: int, replies: Sequence[Reply], f: int, examples_cap: float | None
+    ) -> MetricRecord | None:
         """Return the result of the strategy's `aggregate_evaluate`, with the trimmed estimates."""
-        scores = self._collect_scores("evaluate", replies, settings)
+        scores = self._collect_scores("evaluate", replies, f, examples_cap)
         return cast(MetricRecord | None, call_evaluation(self._make_view(), server_round, replies, scores))
 
     def _collect_scores(
-        self, step: str, replies: Sequence[Reply], settings: Robust, is_steering: bool = False
+        self, step: str, replies: Sequence[Reply], f: int, examples_cap: float | None, is_steering: bool = False
     ) -> Scores:
         """Return the scores of a step, also to the older API's adapter, and warn of values that are not finite."""
-        asked = max(len(self._participants.asked[step]), 1)
-        f = 0 if self.is_plain_mean else choose_score_f(settings, self._participants, asked)
         sizes = {} if self._participants.sizes is None else self._participants.sizes.get_declared()
-        scores = Scores(replies, self.weighted_by_key, min(f, (asked - 1) // 2), settings.examples_cap, sizes)
+        scores = Scores(replies, self.weighted_by_key, f, examples_cap, sizes)
         for name, nodes in scores.non_finite.items():
             names = join_names([f"node {node}" for node in nodes], MAX_NAMES)
             self._warn_once(

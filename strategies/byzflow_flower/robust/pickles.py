@@ -6,30 +6,27 @@ A stored run holds no grid, and resumes from its checkpoint.
 from __future__ import annotations
 
 import dataclasses
+import inspect
 from typing import Any
 
 import flwr.serverapp
 
-from byzflow.aggregation.receiver import Receiver
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.internals import drop_array_caches
 from byzflow_flower.robust.client_loss import Validators
-from byzflow_flower.robust.differences import ReplyReader
 from byzflow_flower.robust.grace import Grace
-from byzflow_flower.robust.inner_strategy import InnerStrategy
 from byzflow_flower.robust.options import DEFAULT_BUFFERS
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.privacy import ServerNoise
 from byzflow_flower.robust.round_settings import RoundSettings
-from byzflow_flower.robust.run import RobustRun
+from byzflow_flower.robust.run import RobustRun, build_run
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.sizes import SIZES_BY_NAME, NodeSizes
-from byzflow_flower.robust.step import RoundAggregator, choose_host
-from byzflow_flower.robust.stragglers import Stragglers
 from byzflow_flower.upgrade import upgrade_arguments
 
 Plain = dict[str, Any]
+BUILD_ARGUMENTS = inspect.signature(build_run).parameters.keys()
 SIZES = {"declared": NodeSizes, **SIZES_BY_NAME}
 RDP_ACCOUNTANT: Any = getattr(flwr.serverapp, "RdpAccountant", None)
 """None with an older Flower. It holds modules, which Python cannot pickle."""
@@ -70,12 +67,12 @@ def pack_run(run: RobustRun) -> Plain:
         "noise": host.noise and host.noise.wrapper,
         "differences": host.reader.patterns,
         "server_update": host.server_update,
-        "server_loss": receiver.server_loss if host.validators is None else None,
+        "server_loss": host.server_loss if host.validators is None else None,
         "client_loss": host.validators and host.validators.settings,
         "max_validated": receiver.max_validated,
         "trusted_nodes": receiver.trusted,
         "heads": receiver.heads,
-        "audit": receiver.needs_audit,
+        "audit": host.needs_audit,
         "pool": receiver.pool and receiver.pool.__getstate__(),
         "checkpoint": run.checkpoint,
         "grace": run.grace and run.grace.seconds,
@@ -119,34 +116,19 @@ def _get_parts(run: RobustRun) -> dict[str, Any]:
     return {key: part for key, part in parts.items() if part is not None}
 
 
-def _build_run(arguments: Plain) -> RobustRun:
-    """Unlike the constructor of `Robust`, it logs nothing, and opens no file."""
-    strategy = arguments["strategy"]
-    nodes = Participants(None if arguments["sizes"] is None else object.__new__(SIZES[arguments["sizes"]]))
-    model = ServerModel(None)
-    noise = None if arguments["noise"] is None else ServerNoise(arguments["noise"])
-    is_plain = arguments["is_plain_mean"]
-    wrapped = InnerStrategy(strategy, model, nodes, noise, is_plain, arguments["strategy_metrics"])
-    loss = arguments["server_loss"] if arguments["client_loss"] is None else Validators(arguments["client_loss"])
-    rule = RoundSettings(**arguments["rule"])
-    receiver = Receiver.from_rule(
-        rule,
-        host=choose_host(loss),
-        server_loss=loss,
-        max_validated=arguments["max_validated"],
-        trusted=arguments["trusted_nodes"],
-        heads=arguments.get("heads"),
-        needs_audit=arguments["audit"],
-    )
-    if arguments["pool"] is not None:
+def _build_run(stored: Plain) -> RobustRun:
+    """Turn plain arguments back into objects. The constructor of `Robust` would also log, and open files."""
+    arguments = {key: value for key, value in stored.items() if key in BUILD_ARGUMENTS}
+    arguments["rule"] = RoundSettings(**stored["rule"])
+    if stored["noise"] is not None:
+        arguments["noise"] = ServerNoise(stored["noise"])
+    if stored["grace"] is not None:
+        arguments["grace"] = Grace(stored["grace"])
+    if stored["client_loss"] is not None:
+        arguments["server_loss"] = Validators(stored["client_loss"])
+    if stored["pool"] is not None:
         from byzflow.actors.loss_pool import unpack_pool
 
-        receiver.pool = unpack_pool(arguments["pool"], loss)
-    reader = ReplyReader(arguments["differences"], strategy)
-    host = RoundAggregator(
-        rule, receiver, model, nodes, noise, arguments["server_update"], wrapped.check_missing_votes, reader
-    )
-    grace = None if arguments["grace"] is None else Grace(arguments["grace"])
-    stragglers = Stragglers(arguments["hung_timeouts"])
-    trail = AuditTrail(None, None, None)
-    return RobustRun(nodes, host, wrapped, trail, arguments["checkpoint"], grace=grace, stragglers=stragglers)
+        arguments["pool"] = unpack_pool(stored["pool"], arguments["server_loss"])
+    nodes = Participants(None if stored["sizes"] is None else object.__new__(SIZES[stored["sizes"]]))
+    return build_run(nodes=nodes, model=ServerModel(None), trail=AuditTrail(None, None, None), **arguments)

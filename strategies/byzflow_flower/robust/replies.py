@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain
 from logging import getLogger
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from numpy.typing import NDArray
@@ -32,10 +32,8 @@ from byzflow_flower.audit.round_audit import NO_REPLY as NO_REPLY
 from byzflow_flower.audit.round_audit import Rejection
 from byzflow_flower.robust.claims import as_float
 from byzflow_flower.robust.participants import Participants
+from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.sizes import ReportedSizes
-
-if TYPE_CHECKING:
-    from byzflow_flower.robust.server_model import ServerModel
 
 logger = getLogger("flwr")  # Flower's own
 Record = TypeVar("Record", ArrayRecord, MetricRecord)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from flwr.app import MetricRecord, RecordDict
@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from byzflow.aggregation.choice import DEFAULT_NUM_ROUNDS
 from byzflow.aggregation.participation import compute_sample_f
 from byzflow.aggregation.reported_scores import cap_counts, compute_clipped_mean
+from byzflow.aggregation.tolerance import Tolerance
 from byzflow_flower.arrays.records import select_records
 from byzflow_flower.robust.claims import Claims, as_float, list_numeric_claims
 from byzflow_flower.robust.identities import omit_identities
@@ -20,29 +21,21 @@ from byzflow_flower.robust.observation import read_scores
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.replies import Reply
 
-if TYPE_CHECKING:
-    from byzflow_flower.robust.strategy import Robust
-
 ROBUST_PREFIX = "robust-"
 
 
-def choose_score_f(settings: Robust, nodes: Participants, asked: int) -> int:
+def choose_score_f(rule: Tolerance, round_f: int, nodes: Participants, asked: int) -> int:
     """Return how many of the clients that a step asks may report false scores.
 
     Without a given f, a fifth of the members may, also with validation data: the largest minority would leave only the
     median. An evaluation may ask more clients than the training, and then holds more of them.
     """
-    run = settings._run
-    rule = run.rule
-    is_given = isinstance(rule.f, int) or (rule.f is None and not rule.chooses_f and run.f > 0)
+    is_given = isinstance(rule.f, int) or (rule.f is None and not rule.chooses_f and round_f > 0)
     if is_given:
-        f = max(run.f, math.ceil(run.f * asked / (nodes.max_sampled or asked)))
-    else:
-        connected = max(len(nodes.connected), asked)
-        malicious = rule.count_malicious(max(nodes.num_members, connected))  # those that left may all be honest
-        f = compute_sample_f(connected, min(malicious, connected), asked, DEFAULT_NUM_ROUNDS)
-    excluded = settings.audit[-1].exclusions if settings.audit else {}
-    return max(f, len(excluded))
+        return max(round_f, math.ceil(round_f * asked / (nodes.max_sampled or asked)))
+    connected = max(len(nodes.connected), asked)
+    malicious = rule.count_malicious(max(nodes.num_members, connected))  # those that left may all be honest
+    return compute_sample_f(connected, min(malicious, connected), asked, DEFAULT_NUM_ROUNDS)
 
 
 class Scores:

@@ -21,7 +21,6 @@ from byzflow_flower.arrays.records import copy_arrays
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, list_infinite_arrays
 from byzflow_flower.arrays.ties import Ties
 from byzflow_flower.arrays.trained_arrays import add_frozen_arrays, extract_sent_model, select_trained_arrays
-from byzflow_flower.robust.replies import Reply
 
 logger = getLogger("flwr")  # Flower's own
 
@@ -80,12 +79,12 @@ class ServerModel(StoredPart):
             arrays[name] = np.zeros(arrays[name].shape, arrays[name].dtype)
         return replace(self.sent, arrays=arrays)
 
-    def match_returned_arrays(self, replies: Sequence[Reply], f: int) -> None:
+    def match_returned_arrays(self, replies: Sequence[Arrays], f: int) -> None:
         """Find arrays that are only for the clients, by the names that clients send back, and refuse a possible tie.
 
         An array counts as returned, or as left out, if more than f clients agree. So malicious ones end no run.
         """
-        senders = Counter(chain.from_iterable(reply.arrays for reply in replies))
+        senders = Counter(chain.from_iterable(replies))
         # A strategy may attach arrays to the model, as FedPer does with a head. It does not expect them back.
         self.record = self.record.copy()
         for name in self._attached:
@@ -127,10 +126,10 @@ class ServerModel(StoredPart):
                 arrays[name] = encode_array(array.numpy().astype(np.float64))
         return copy_arrays(arrays)
 
-    def with_client_arrays(self, reply: Reply, model: ArrayRecord) -> ArrayRecord:
+    def with_client_arrays(self, reply: Arrays, model: ArrayRecord) -> ArrayRecord:
         """Return `model` with the client's own values for all arrays whose next values are not decided yet."""
-        own = reply.arrays.keys() - self.buffers.keys()
-        return ArrayRecord({name: encode_array(reply.arrays[name]) if name in own else model[name] for name in model})
+        own = reply.keys() - self.buffers.keys()
+        return ArrayRecord({name: encode_array(reply[name]) if name in own else model[name] for name in model})
 
     def finalize_model(self, arrays: ArrayRecord) -> ArrayRecord:
         """Return the model that is sent out next, with the dtypes sent, new buffers and all untrained arrays."""

@@ -8,30 +8,26 @@ from contextlib import closing, nullcontext
 from functools import partial
 from logging import getLogger
 from statistics import mode
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flwr.app import ArrayRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
 from byzflow.aggregation.choice import DEFAULT_NUM_ROUNDS
-from byzflow.aggregation.loss_calls import LossCalls
 from byzflow.aggregation.server_loss import measure_loss
 from byzflow.checkpoints.run_folder import RunFolder
 from byzflow.errors import FederationError
 from byzflow_flower.audit.round_audit import CLIENT_ERROR
 from byzflow_flower.robust.checkpoint import ResumableRun
 from byzflow_flower.robust.log_filter import log_verdict_after
-from byzflow_flower.robust.run import RobustRun
+from byzflow_flower.robust.run import RobustRun, Wrapper
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.waiting import Sampling
 from byzflow_flower.robust.wrapping import wrap_with_outer_steps
 
-if TYPE_CHECKING:
-    from byzflow_flower.robust.strategy import Robust
 
-
-def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Callable[..., Result]) -> Result:
+def run_rounds(robust: Wrapper, run: RobustRun, call: StartCall, flower_loop: Callable[..., Result]) -> Result:
     """Run a call of `start`, and log the verdict after it."""
     validators = run.aggregator.validators
     if validators is not None:
@@ -41,9 +37,9 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
     grid = call.get_argument("grid")
     if rounds is not None and grid is not None:
         run.make_node_check().check_fixed_grid(Sampling(robust.strategy, "train", "nodes"), grid)
-    prepare_loop = partial(_prepare_flower_loop, robust, run, knows_rounds=rounds is not None)
+    prepare_loop = partial(_prepare_flower_loop, run, knows_rounds=rounds is not None)
     earlier_rounds = len(run.trail.training)
-    folder = None
+    folder = steps = None
     if run.checkpoint is not None:
         folder = RunFolder(run.checkpoint, getLogger("flwr").warning, keeps_rounds=bool(run.trail.kept_folder))
     lock = nullcontext() if folder is None else folder.lock
@@ -51,10 +47,11 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
         run.stragglers.watches_run = True
         for argument in (*call.args, *call.kwargs.values()):  # a strategy's own loop may have another name for it
             if argument is grid or isinstance(argument, Grid):
-                _attach_grace(robust, run, argument)
+                _attach_grace(run, argument)
         if folder is not None:
             with closing(ResumableRun(robust, run, folder)) as steps:
-                run.resumable = steps
+                run.has_opened_checkpoint = True
+                prepare_loop = partial(prepare_loop, steps=steps)
                 steps.prepare_call(call)
                 result = wrap_with_outer_steps(robust.strategy, steps, prepare_loop).start(*call.args, **call.kwargs)
         elif type(robust.strategy).start is Strategy.start:
@@ -68,14 +65,14 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
             _record_final_loss(run, result)
         if run.rounds > 1:  # an app that asks for single rounds decides itself when to give up
             _raise_if_untrained(run, run.f)
-        if run.resumable is not None:
-            run.resumable.finish()
+        if steps is not None:
+            steps.finish()
         return result
 
 
 def _needs_final_loss(run: RobustRun) -> bool:
     """Return whether the aggregator does not know the loss of the final model, and the server can measure it."""
-    has_own_data = run.receiver.server_loss is not None and run.aggregator.validators is None
+    has_own_data = run.aggregator.server_loss is not None and run.aggregator.validators is None
     return has_own_data and run.uses_flower_loop and run.wrapped.may_change_step
 
 
@@ -85,7 +82,7 @@ def _record_final_loss(run: RobustRun, result: Result) -> None:
         return
     try:
         sent_part = ArrayRecord({name: result.arrays[name] for name in run.aggregator.model.record or result.arrays})
-        loss = measure_loss(LossCalls(run.receiver), sent_part)
+        loss = measure_loss(run.aggregator.make_loss_calls(), sent_part)
     except Exception as error:  # the training is done, and only the verdict needs this number
         getLogger("flwr").warning("the validation loss of the final model is unknown: %.200r", error)
         return
@@ -110,15 +107,17 @@ def _raise_if_untrained(run: RobustRun, f: int) -> None:
             )
 
 
-def _attach_grace(robust: Robust, run: RobustRun, grid: Any) -> None:
+def _attach_grace(run: RobustRun, grid: Any) -> None:
     if run.grace is not None and grid is not None:
-        run.grace.attach(grid, run.stragglers, partial(run.reply_validator.is_usable, robust.weighted_by_key))
+        run.grace.attach(grid, run.stragglers, partial(run.reply_validator.is_usable, run.wrapped.weighted_by_key))
 
 
-def _prepare_flower_loop(robust: Robust, run: RobustRun, call: StartCall, knows_rounds: bool) -> None:
+def _prepare_flower_loop(
+    run: RobustRun, call: StartCall, knows_rounds: bool, steps: ResumableRun | None = None
+) -> None:
     """Change the call that reaches Flower's own loop: record the server's evaluations, and resume a run."""
     run.uses_flower_loop = True
-    _attach_grace(robust, run, call.get_argument("grid"))
+    _attach_grace(run, call.get_argument("grid"))
     if not knows_rounds:
         run.rounds = max(1, call.get_argument("num_rounds"))
     validators = run.aggregator.validators
@@ -127,7 +126,7 @@ def _prepare_flower_loop(robust: Robust, run: RobustRun, call: StartCall, knows_
     evaluate = call.get_argument("evaluate_fn")
     if evaluate is not None:
         call.set_argument("evaluate_fn", run.trail.record_results(evaluate))
-    if evaluate is not None or run.resumable is not None or _needs_final_loss(run):
+    if evaluate is not None or steps is not None or _needs_final_loss(run):
         run.trail.last_round = call.get_argument("num_rounds")
-    if run.resumable is not None:
-        run.resumable.prepare_call(call)
+    if steps is not None:
+        steps.prepare_call(call)

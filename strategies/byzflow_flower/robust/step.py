@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
 from logging import WARNING
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 from flwr.app import ArrayRecord
@@ -18,8 +18,9 @@ from numpy.typing import NDArray
 import byzflow
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.common_numbers import Restore
+from byzflow.aggregation.loss_calls import LossCalls
 from byzflow.aggregation.participation import find_common_rejection
-from byzflow.aggregation.receiver import Receiver
+from byzflow.aggregation.receiver import Receiver, RoundFacts
 from byzflow.aggregation.round_updates import Changes, Result, RoundUpdates
 from byzflow.aggregation.server_loss import MAX_VALIDATED, SERVER_LOSS, Loss
 from byzflow.aggregation.update_warnings import Observation
@@ -46,8 +47,14 @@ from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.update_loss import UpdateLoss, choose_array_f
 
-if TYPE_CHECKING:
-    from byzflow_flower.robust.strategy import Robust
+
+@dataclass(frozen=True)
+class RoundOptions:
+    """The options of `Robust` that an app may assign between rounds, and whether this round is the first."""
+
+    examples_cap: float | None
+    buffer_rule: str
+    is_first: bool
 
 
 @dataclass(frozen=True)
@@ -62,6 +69,10 @@ class StepResult:
     statistics: Arrays = field(default_factory=dict)
     """The values that replace the median of these buffers."""
     restore_common: Restore = lambda name, array: None
+
+
+def format_line(participants: Participants, line: str) -> str:
+    return f"aggregate_train: {insert_names(line, participants.names)}"
 
 
 def choose_host(server_loss: object) -> RoundHost:
@@ -85,36 +96,42 @@ class RoundAggregator(StoredPart):
     server_update: Callable[[ArrayRecord], ArrayRecord] | None
     check_missing_votes: Callable[[Sequence[Reply]], None]
     reader: ReplyReader
+    server_loss: Any
+    needs_audit: bool
     _usual_arrays = frozenset[str]()  # most replies of some round had them
     frozen_checksums = ""  # of the parameters that do not travel, as most clients have them
 
     @property
     def validators(self) -> Validators | None:
-        loss = self.receiver.server_loss
-        return loss if isinstance(loss, Validators) else None
+        return self.server_loss if isinstance(self.server_loss, Validators) else None
 
-    def __post_init__(self) -> None:
-        self.receiver.log.format_line = self._format_line
+    def make_loss_calls(self) -> LossCalls:
+        """Return the validation loss for calls outside a round."""
+        return LossCalls(self.receiver.view(), self.server_loss, self.receiver.pool)
 
     def aggregate_replies(
-        self, number: int, replies: list[Reply], rejected: list[Rejection], settings: Robust, is_first: bool
+        self,
+        number: int,
+        replies: list[Reply],
+        rejected: list[Rejection],
+        members: Collection[int] | None,
+        options: RoundOptions,
     ) -> StepResult:
         """Return the result of round `number`. Raises FederationError if all clients fail in the first round.
 
         If no update can be computed, the result has no replies and an empty update, and keeps the aggregator's state.
         """
         receiver = self.receiver
-        receiver.round_index = number - 1
         receiver.record_sampling(len(self.participants.asked["train"]), self.participants.population)
         if self.validators is not None:  # these have had their timeout
             self.validators.absent |= {entry.node_id: NO_REPLY for entry in rejected if entry.reason == NO_REPLY}
-        updates = _Replies(self, replies, rejected, settings)
-        step, record = receiver.run_round(updates)
+        updates = _Replies(self, replies, rejected, options)
+        step, record = receiver.run_round(updates, RoundFacts(number - 1, members, self.server_loss, self.needs_audit))
         rejected = rejected + list(updates.faulty.values())
         accepted = [reply for row, reply in enumerate(replies) if row not in updates.faulty]
         if len({reply.node_id for reply in accepted}) > 2 * updates.buffer_f:  # so most of them are honest
             self.frozen_checksums = find_common_checksums(accepted)
-        if is_first:
+        if options.is_first:
             self._raise_if_all_failed(len(accepted), rejected, receiver.f)
         if self.validators is not None:
             record = replace(record, validation=record.validation or self.validators.problem)
@@ -176,9 +193,6 @@ class RoundAggregator(StoredPart):
             self.receiver.log.log_once("incomplete", WARNING, line, node)
         return facts
 
-    def _format_line(self, line: str) -> str:
-        return f"aggregate_train: {insert_names(line, self.participants.names)}"
-
     def _raise_if_all_failed(self, num_accepted: int, rejected: Sequence[Rejection], f: int) -> None:
         """Raise FederationError if all clients but f fail for one reason: the app is wrong.
 
@@ -207,7 +221,7 @@ class _Replies(RoundUpdates):
     """The valid replies of a round."""
 
     def __init__(
-        self, host: RoundAggregator, replies: list[Reply], rejected: Sequence[Rejection], settings: Robust
+        self, host: RoundAggregator, replies: list[Reply], rejected: Sequence[Rejection], options: RoundOptions
     ) -> None:
         receiver = host.receiver
         self.rejected = {entry.node_id: entry.reason for entry in rejected if entry.malformed}
@@ -216,25 +230,25 @@ class _Replies(RoundUpdates):
         self.has_sizes = host.participants.sizes is not None
         self._host = host
         self._replies = replies
-        self._examples_cap = settings.examples_cap
+        self._examples_cap = options.examples_cap
         model = self._model = host.model
         self.senders = [reply.node_id for reply in replies]
         self.models = [reply.arrays for reply in replies]
         self.examples = [reply.examples for reply in replies]
         self.start = model.sent.arrays
         self.buffer_f = choose_array_f(receiver.operator, receiver.f, len(replies))
-        host.reader.check_replies(model.sent, replies, receiver.f, has_loss=receiver.server_loss is not None)
-        keeps_buffers = settings.buffers == "server"
+        host.reader.check_replies(model.sent, replies, receiver.f, has_loss=host.server_loss is not None)
+        keeps_buffers = options.buffer_rule == "server"
         model.differences = host.reader.select_named_arrays(model.sent)
         model.open_buffers = frozenset() if keeps_buffers else model.differences.intersection(model.sent.buffers)
         self.origin = model.origin.arrays
-        if settings._buffer_rule == CLIPPED_MEAN and model.sent.buffers:
+        if options.buffer_rule == CLIPPED_MEAN and model.sent.buffers:
             self.buffers = set(model.sent.buffers)
             sizes = self.find_sizes(replies)
             self.sizes = [sizes[node] for node in self.senders if node in sizes]
             self.member_sizes = host.participants.list_member_sizes(self.senders)
-        if receiver.server_loss is not None and replies:
-            model.match_returned_arrays(replies, self.buffer_f)
+        if host.server_loss is not None and replies:
+            model.match_returned_arrays(self.models, self.buffer_f)
             self._loss_buffers = compute_median_buffers(model.sent, [] if keeps_buffers else replies, self.buffer_f)
             self._loss_buffers |= {name: self.start[name] for name in model.open_buffers}  # replies are differences
 
