@@ -92,7 +92,7 @@ def time_round(
     if "workers" in options:
         options["pool"] = ActorPool(ActorPoolConfig("process:", count=options.pop("workers")))
     strategy = Robust(FedAvg(), server_loss=loss, **options)
-    vars(get_run(strategy).receiver.loss_check)["_balance"] = sys.maxsize  # as after the first rounds
+    vars(get_run(strategy).receiver.view().loss_check)["_balance"] = sys.maxsize  # as after the first rounds
     grid = LocalGrid(dict.fromkeys(range(len(replies)), ClientApp()))
     seconds = []
     for number in range(1, rounds + 1):

@@ -2,6 +2,7 @@
 
 import ast
 import re
+from collections import Counter
 from functools import cache
 
 import networkx as nx
@@ -28,6 +29,26 @@ ENTRY_POINTS = {"Robust", "GossipPeer", "Federation"}
 ENTRY_POINTS_OF_TRIALS = {"AttackedPeer", "GossipTraining", "_TrialRobust", "_OlderTrialRobust"}
 """These subclasses add attackers, build nodes or relax a check. None of them has a step of a round."""
 MAX_STATEMENTS = 430
+MAX_MODULES = 20
+LARGE_FOLDERS = {"byzflow_aggregators", "byzflow_attacks", "byzflow.cli", "byzflow.actors", "byzflow.engine"}
+"""The first three list like things. In the other two, pickles and the manual name many of the modules."""
+TYPE_CIRCLES = {
+    *("byzflow.engine", "byzflow.transport", "byzflow.federation.rounds", "byzflow.federation.runtime"),
+    *("byzflow_compat.byzpy", "byzflow_compat.red"),
+}
+"""In these folders alone, two classes that hold each other may name each other under TYPE_CHECKING."""
+UNPICKLING = {"restore_state", "convert_state", "RemovedPart"}
+READERS = {
+    *("byzflow.__init__", "byzflow.aggregation.state", "byzflow.server", "byzflow.records.round_audit"),
+    *("byzflow.verdicts.conversion", "byzflow.verdicts.verdict", "byzflow.checkpoints.run_folder"),
+    *("byzflow.checkpoints.rewind", "byzflow.federation.runtime.run_saver", "byzflow.federation.runtime.saved_run"),
+    *("byzflow.config.data", "byzflow.config.build", "byzflow.config.resume", "byzflow.config.stored_split"),
+    *("byzflow.experiments.store", "byzflow.cli.report", "byzflow.cli.sweep", "byzflow.cli.rewind"),
+    *("byzflow_flower.robust.checkpoint", "byzflow_flower.robust.pickles", "byzflow_flower.robust.run"),
+    *("byzflow_flower.gossip.client", "byzflow_lightning.reducer.robust_reducer", "byzflow_lightning.gossip.run"),
+    *("byzflow_flower.robust.strategy", "byzflow_lightning.virtual_workers.callback"),
+}
+"""The modules that open a stored file or state. Others import `upgrade` only for their own `__setstate__`."""
 
 
 @cache
@@ -61,6 +82,12 @@ def find_defining_module(name, sources):
     return find_defining_module(exports[0], sources) if exports and exports[0] != name else f"{package}.__init__"
 
 
+def imports_upgrade_without_reading(module, name):
+    is_upgrade = name.split(".")[1:2] == ["upgrade"]
+    may_import = module in READERS or module.split(".")[1] == "upgrade" or name.rpartition(".")[2] in UNPICKLING
+    return is_upgrade and not may_import
+
+
 def find_layer_violations(sources):
     """Return one line for each import that breaks a rule."""
     violations, graphs = [], {}
@@ -69,21 +96,26 @@ def find_layer_violations(sources):
             root, defining_module = name.partition(".")[0], find_defining_module(name, sources)
             if module.startswith("byzflow.") and (root.startswith("byzflow_") or root in CORE_FRAMEWORKS):
                 violations.append(f"{module} imports {name}, which is outside the core")
-            if defining_module is None or root != module.partition(".")[0]:
+            if defining_module is None:
+                continue
+            if imports_upgrade_without_reading(module, name):
+                violations.append(f"{module} imports {name}, but opens no stored file")
+            if root != module.partition(".")[0]:
                 continue
             importer, imported = module.split("."), defining_module.split(".")
             depth = next((i for i, (a, b) in enumerate(zip(importer, imported, strict=False)) if a != b), None)
             if depth is None or "__init__" in (importer[depth], imported[depth]):
                 continue  # a package hands on the names below it
             if depth == 1 and "upgrade" in (importer[1], imported[1]):
-                continue  # readers of all layers call it, and it builds their objects
+                continue  # it builds the objects of all layers
             folder = ".".join(importer[:depth])
             layers = LAYER_ORDERS.get(folder, "").split()
             heights = {unit: height for height, layer in enumerate(layers) for unit in layer.split("+")}
             low, high = heights.get(imported[depth], len(layers)), heights.get(importer[depth], len(layers))
+            is_beside = len(importer) == len(imported) == depth + 1
             if low > high:
                 violations.append(f"{module} imports {defining_module}, which lies above it")
-            elif low == len(layers) and not (for_types and len(importer) == len(imported) == depth + 1):
+            elif low == len(layers) and not (for_types and is_beside and folder in TYPE_CIRCLES):
                 graphs.setdefault(folder, nx.DiGraph()).add_edge(importer[depth], imported[depth])
     for folder, graph in graphs.items():
         cycles = (cycle for cycle in nx.strongly_connected_components(graph) if len(cycle) > 1)
@@ -108,6 +140,10 @@ def test_imports_run_downwards():
         ("byzflow.cli.run", "import flwr"),
         ("byzflow.peers.network.local", "from byzflow.federation.runtime.members import VirtualNode"),
         ("byzflow.topology.graph", "from byzflow.topology import varying"),
+        ("byzflow.aggregation.monitor", "if TYPE_CHECKING:\n    import byzflow.aggregation.receiver"),
+        ("byzflow.aggregation.heads", "if TYPE_CHECKING:\n    import byzflow.aggregation.receiver"),
+        ("byzflow.aggregation.receiver", "from byzflow.upgrade.rules import can_follow"),
+        ("byzflow_flower.robust.step", "from byzflow.upgrade.rules import can_follow"),
         ("byzflow_flower.arrays.npy", "from byzflow_flower import Robust"),
         ("byzflow_lightning.reducer.fsdp", "from byzflow_lightning.ddp import strategy"),
         ("byzflow_lightning.flower.silent_trainers", "import byzflow_lightning.gossip.simulation.paused_fit"),
@@ -131,6 +167,51 @@ def test_no_class_subclasses_the_receiver_or_a_host():
     assert list_subclasses(sources, HOLDERS) == set()
     assert list_subclasses(sources, ENTRY_POINTS) == ENTRY_POINTS_OF_TRIALS
     assert list_subclasses({"mixer": "class Mixer(Base, byzflow.RobustServer): ..."}, HOLDERS) == {"Mixer"}
+
+
+def list_assignments_to_receivers(code):
+    """Return the targets that are an attribute of something named `receiver`, or an entry or attribute of that."""
+    nodes = [node for node in list_ast_nodes(code) if isinstance(node, ast.Attribute | ast.Subscript)]
+    targets = [ast.unparse(node) for node in nodes if not isinstance(node.ctx, ast.Load)]
+    return [target for target in targets if re.search(r"(^|[._])receiver\.", target)]
+
+
+def test_only_the_receiver_assigns_its_attributes():
+    found = {module: list_assignments_to_receivers(code) for module, code in read_sources().items()}
+    assert {module: targets for module, targets in found.items() if targets} == {}
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "receiver.f = 1",
+        "self._receiver.round_index += 1",
+        "a, host.receiver.operator = b",
+        "receiver.state['key'] = 1",
+        "receiver.log.is_silent = True",
+        "del run.receiver.pool",
+    ],
+)
+def test_an_assignment_to_a_receiver_is_found(code):
+    assert len(list_assignments_to_receivers(f"self.receiver = receiver\n{code}")) == 1
+
+
+def test_folders_are_small():
+    counts = Counter(module.rpartition(".")[0] for module in read_sources() if not module.endswith("__init__"))
+    assert {
+        folder: count for folder, count in counts.items() if count > MAX_MODULES and folder not in LARGE_FOLDERS
+    } == {}
+
+
+def test_a_module_of_common_has_several_users():
+    sources = read_sources()
+    users = Counter(
+        imported
+        for code in sources.values()
+        for imported in {find_defining_module(name, sources) for name, _ in list_imports(code)}
+    )
+    common = [module for module in sources if module.startswith("byzflow.common.") and not module.endswith("__init__")]
+    assert [module for module in common if users[module] < 2] == []
 
 
 def test_each_part_of_the_core_has_a_layer():

@@ -265,13 +265,12 @@ def test_unnamed_statistics_need_a_majority_of_positive_variances(variances, is_
 
 def make_statistics(changes, f=1, name="running_mean", sizes=(), may_be_outvoted=False):
     """Return the statistics of a round in which the senders change one number, which was 1."""
-    receiver = SimpleNamespace(raised_f=0, trusted=(), list_exclusions=lambda senders: {}, tolerates_minority=True)
-    receiver.may_be_outvoted = may_be_outvoted
+    view = Receiver(byzflow.parse("mean")).view()._replace(tolerates_minority=True, may_be_outvoted=may_be_outvoted)
     start = {name: np.ones(1)}
     updates = SimpleNamespace(start=start, origin=start, buffers=start, buffer_f=f, senders=range(len(changes)))
     updates.models = [{name: np.array([1.0 + change])} for change in changes]
     updates.sizes = updates.member_sizes = updates.examples = sizes
-    return RunningStatistics(receiver, updates)
+    return RunningStatistics(lambda: view, updates)
 
 
 @pytest.mark.parametrize(
@@ -338,7 +337,7 @@ def test_a_slow_validation_is_reported_after_each_ten_seconds(spec, can_limit, m
     clock = iter([100, 110, 111, 121, 122])
     monkeypatch.setattr(loss_calls, "time", SimpleNamespace(perf_counter=clock.__next__))
     receiver = byzflow.RobustServer(spec, 1, server_loss=float)._receiver
-    loss_calls.LossCalls(receiver).compute_losses(range(4))
+    loss_calls.LossCalls(receiver.view(), float, None).compute_losses(range(4))
     assert re.findall(r"after (\d) calls of server_loss and (\d+)", caplog.text) == [("2", "11"), ("4", "22")]
     assert (caplog.text.count("To shorten it"), caplog.text.count("max_validated")) == (1, can_limit)
 

@@ -134,7 +134,7 @@ def test_a_wrong_function_is_reported_once_and_accuses_nobody(change, cause, cap
 def test_a_late_warning_withdraws_earlier_accusations():
     training = QuadraticTraining(onset=0)
     assert "validation loss" in training.train_rounds(6).findings[0].evidence
-    del training.server._receiver.loss_check  # as in a resumed run
+    training.server._receiver.load_state_dict({"loss_check": LossCheck().state_dict()})  # as in a resumed run
     training.change = lambda loss: -loss
     verdict = training.train_rounds(6)
     assert "validation" in verdict.training

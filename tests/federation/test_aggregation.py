@@ -172,7 +172,7 @@ def test_a_memory_forgets_nodes_that_left_long_ago() -> None:
     aggregator = make_node_aggregator("momentum | mean")
     for round in range(50):
         nodes = range(10 * round, 10 * round + 10)
-        aggregator.receiver.members = nodes
+        aggregator.members = nodes
         aggregator.aggregate(Heard({node: torch.ones(3) for node in nodes}))
     momenta, evidence = (value for value in aggregator.state.values() if isinstance(value, ByNode))
     assert evidence.keys() >= {*momenta, ALL_SENDERS}

@@ -5,7 +5,7 @@ import torch
 
 import byzflow
 from byzflow import Federation, LearnerNode
-from byzflow.aggregation.receiver import Receiver
+from byzflow.aggregation.receiver import Receiver, RoundFacts
 from byzflow.federation import Checkpoint, Reports, Rounds
 from byzflow.ledger import check
 from byzflow.passes import PerRow
@@ -100,5 +100,5 @@ def test_two_clusters_with_different_data_stay_linked(lockstep):
 def test_a_peer_forgets_the_oldest_neighbours():
     receiver = Receiver(byzflow.parse("screened_gossip", f=1))
     entries = PerRow(torch.zeros(6) if node % 2 else None for node in range(5000))
-    receiver.store_state({"sender_evidence": entries}, range(5000))
+    receiver.store_round({"sender_evidence": entries}, range(5000), RoundFacts(0))
     assert list(receiver.state["sender_evidence"]) == list(range(3001, 5000, 2))

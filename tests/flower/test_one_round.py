@@ -95,7 +95,7 @@ class FederationHost:
             return {name: part.numpy() for name, part in zip(model, parts, strict=True)}
 
         self.server.layers = {name: array.shape for name, array in model.items()}
-        self.server.receiver.server_loss = self.loss and (lambda step: self.loss(add_step(step)))
+        self.server.server_loss = self.loss and (lambda step: self.loss(add_step(step)))
         updates = {node: flatten(reply) - flatten(model) for node, reply in replies.items() if reply is not None}
         heard = Heard(updates, tuple(replies.keys() - updates.keys()))
         outcome = self.server.aggregate(heard, facts=self.server.describe_round(self.rounds))

@@ -125,7 +125,7 @@ def test_a_possible_tie_is_refused_only_if_more_than_f_leave_it_out(with_copy, w
     model = make_model(copy=ARRAYS["a"])
     replies = make_replies((with_copy, ARRAYS | {"copy": ARRAYS["a"]}), (without, ARRAYS))
     with pytest.raises(SpecError, match="tied=") if is_refused else nullcontext():
-        model.match_returned_arrays(replies, 2)
+        model.match_returned_arrays([reply.arrays for reply in replies], 2)
     assert not model.ties.leaders
 
 

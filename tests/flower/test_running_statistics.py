@@ -173,7 +173,7 @@ def test_the_bound_holds_whoever_is_excluded_or_missing():
         receiver = Receiver(parse("median"))
         sizes = list(rng.lognormal(0, 3, n))
         fields = {"senders": range(n), "models": changes, "buffers": [MEAN, COUNTER], "buffer_f": 2, "sizes": sizes}
-        statistics = RunningStatistics(receiver, SimpleNamespace(start={}, origin={}, member_sizes=(), **fields))
+        statistics = RunningStatistics(receiver.view, SimpleNamespace(start={}, origin={}, member_sizes=(), **fields))
         targets = (1 + 1e-9) * values[2:]
         change = statistics.average_changes(rng.choice(n, 2).tolist())[MEAN]
         assert (targets.min(0, initial=0) <= change).all()

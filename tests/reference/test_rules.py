@@ -169,7 +169,7 @@ def test_each_sampled_round_equals_the_reference(training, sample):
         updates = {client: updates[client] for client in federation.random.permutation(training.n)[:sample].tolist()}
         expected = reference.aggregate(updates, federation.compute_loss)
         assert np.allclose(np.concatenate(server.aggregate(updates, start=0).value), expected.step, 0, 1e-8), round
-        assert server._receiver.is_outvoted == reference.is_outvoted, round
+        assert server._receiver.view().is_outvoted == reference.is_outvoted, round
         effects = {client: float(entry or 0) for client, entry in server._receiver.effects.items()}
         assert effects == pytest.approx(reference.own_effects, abs=1e-4), round
         replaced += reference.is_replaced
