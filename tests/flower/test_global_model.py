@@ -78,6 +78,16 @@ def test_an_interrupted_run_has_its_latest_model_and_no_digest(tmp_path):
     assert [file.name for file in tmp_path.glob("global_model*")] == [MODEL_FILE]
 
 
+def test_a_kill_between_the_checkpoint_and_the_model_leaves_no_second_model(tmp_path):
+    run_strategy(Robust(FedAvg(), checkpoint=tmp_path), make_grid(3), 1)
+    earlier = (tmp_path / MODEL_FILE).read_bytes()
+    run_strategy(Robust(FedAvg(), checkpoint=tmp_path), make_grid(3), 2)
+    (tmp_path / MODEL_FILE).write_bytes(earlier)
+    result = run_strategy(Robust(FedAvg(), checkpoint=tmp_path), make_grid(3), 2)
+    assert_holds_only(tmp_path / MODEL_FILE, result.arrays)
+    assert [file.name for file in tmp_path.glob("global_model*")] == [MODEL_FILE]
+
+
 def test_another_model_of_that_name_is_kept(tmp_path):
     save_file({"own": np.ones(2)}, tmp_path / MODEL_FILE)
     result = run_strategy(Robust(FedAvg(), checkpoint=tmp_path), make_grid(3), 2)

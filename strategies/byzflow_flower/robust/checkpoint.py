@@ -12,7 +12,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
-from byzflow.aggregation.state import as_checkpoint_error, has_checkpoint
+from byzflow.aggregation.state import as_checkpoint_error, get_previous_path, has_checkpoint, read_state_file
 from byzflow.checkpoints.global_model import GLOBAL_MODEL_FILE, encode_global_model
 from byzflow.checkpoints.run_folder import ACCOUNTANT, DISCARDED, FLOWER_FILE, RunFolder, WarnOnce
 from byzflow.common.output_files import keep_earlier_result, replace_file
@@ -53,29 +53,31 @@ def prepare_checkpoint_file(folder: str | Path) -> Path:
 
 
 class _ModelFile:
-    """The model beside the checkpoint. A file of that name with another model than `saved` is kept."""
+    """The model beside a checkpoint. A file of that name is kept unless it has the model of the saved run."""
 
-    def __init__(self, path: Path, saved: ArrayRecord) -> None:
-        self._path = path
-        self._saved: ArrayRecord | None = saved  # until the first write
+    def __init__(self, checkpoint: Path) -> None:
+        self._path = checkpoint.with_name(GLOBAL_MODEL_FILE)
+        is_file = self._path.is_file()
+        # After a kill between the two writes, the file has the round before the checkpoint's.
+        self._is_foreign = is_file and not any(map(self._has_model_of, [checkpoint, get_previous_path(checkpoint)]))
 
     def write(self, model: ArrayRecord) -> bytes:
         """Return the file's new content. Raises NotWritten."""
-        content = _encode_model(model)
+        content = encode_global_model({name: array.numpy() for name, array in model.items()})
         try:
-            if self._saved is not None and self._path.is_file():
-                own_contents = content, _encode_model(self._saved)
-                if self._path.read_bytes() not in own_contents:
-                    keep_earlier_result(self._path)
-            self._saved = None
+            if self._is_foreign and self._path.is_file():
+                keep_earlier_result(self._path)
+            self._is_foreign = False
             replace_file(self._path, content)
         except OSError as error:
             raise NotWritten(f"{self._path} is not written: {error.strerror}") from None
         return content
 
-
-def _encode_model(model: ArrayRecord) -> bytes:
-    return encode_global_model({name: array.numpy() for name, array in model.items()})
+    def _has_model_of(self, checkpoint: Path) -> bool:
+        try:
+            return self._path.read_bytes() == encode_global_model(read_state_file(checkpoint).get("model", {}))
+        except (CheckpointError, OSError):
+            return False
 
 
 class ResumableRun(Strategy):
@@ -125,7 +127,7 @@ class ResumableRun(Strategy):
             self._restore(folder.load(upgrade_checkpoint, is_private=noise is not None))
         else:
             logger.info("Each round is saved to %s", self.file)
-        self._model_file = _ModelFile(self.file.with_name(GLOBAL_MODEL_FILE), self.model)
+        self._model_file = _ModelFile(self.file)
         self._lacks_first_save = folder.begin()
         self.finished = folder.resumed_rounds
         self._trail.abandoned = folder.abandoned
