@@ -55,7 +55,7 @@ def test_peers_that_stopped_in_different_rounds_go_on(tmp_path: Path) -> None:
     shutil.copy(tmp_path / "node-0" / "federation.safetensors", tmp_path / "node-1")
     keys = {"federation.topology": "full", "federation.checkpoint": str(tmp_path), "federation.resume": True}
     with pytest.raises(FederationError, match="node 0, not 1"):
-        make_process(make_deployment(make_config(keys)), 1)
+        make_process(make_deployment(make_config(keys | {"federation.rounds": 8})), 1)
 
 
 @pytest.mark.slow
