@@ -8,8 +8,8 @@ gets `ArrayPasses`, and returns a `ClippedSum`. The others let an attack evaluat
 one Gram matrix.
 """
 
+from byzflow.aggregation.arrays.coordinate_sample import choose_sample
 from byzflow.aggregation.bias_test import BiasTest
-from byzflow.aggregation.coordinate_sample import choose_sample
 from byzflow.aggregation.sender_history import SenderHistory
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.engine.array_passes import ArrayNorms, ArrayPasses, ClippedSum

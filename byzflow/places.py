@@ -10,12 +10,17 @@ from typing import NamedTuple
 
 import torch
 
-from byzflow.aggregation.operator_trial import compute_sample_loss, try_operator
 from byzflow.aggregation.participation import MIN_ASKED, resolve_aggregator
-from byzflow.aggregation.rank_checks import check_aggregator, check_fsdp_aggregator, list_undeclared_keys, reads_layers
+from byzflow.aggregation.rules.operator_trial import compute_sample_loss, try_operator
+from byzflow.aggregation.rules.rank_checks import (
+    check_aggregator,
+    check_fsdp_aggregator,
+    list_undeclared_keys,
+    reads_layers,
+)
 from byzflow.engine.walk import has_state
 from byzflow.errors import NeedsWholeRows, SpecError, sanitize_line
-from byzflow.learning.job_attack import check_app_can_poison, resolve_attack, try_attack
+from byzflow.learning.attacks.job_attack import check_app_can_poison, resolve_attack, try_attack
 from byzflow.operators import Attack, Chain, Operator, PreAggregator
 from byzflow.peers.attacked_peer import resolve_peer_attack
 from byzflow.peers.mixer import MixOptions, make_mixer

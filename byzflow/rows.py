@@ -22,10 +22,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.common.array_groups import group_by_type
-from byzflow.common.flat_arrays import FLOAT_DTYPES as FLOAT_DTYPES
-from byzflow.common.flat_arrays import FlatArrays, check_storage, join_leaves, read_plain_rows
-from byzflow.common.flat_arrays import view_as_tensor as view_as_tensor
+from byzflow.common.arrays.array_groups import group_by_type
+from byzflow.common.arrays.flat_arrays import FLOAT_DTYPES as FLOAT_DTYPES
+from byzflow.common.arrays.flat_arrays import FlatArrays, check_storage, join_leaves, read_plain_rows
+from byzflow.common.arrays.flat_arrays import view_as_tensor as view_as_tensor
 from byzflow.errors import RowsError
 from byzflow.layout import CPU, Layout, Leaf, Span, send_to_device
 

@@ -23,11 +23,11 @@ import torch
 from torch import Tensor
 
 from byzflow.actors.conformance import check_backend as check_backend
-from byzflow.aggregation.exclusion import list_exclusions
-from byzflow.aggregation.layers import needs_layers
-from byzflow.aggregation.operator_trial import compute_sample_loss
-from byzflow.aggregation.receiver import Receiver
-from byzflow.aggregation.stages import list_stages
+from byzflow.aggregation.arrays.layers import needs_layers
+from byzflow.aggregation.memory.exclusion import list_exclusions
+from byzflow.aggregation.round.receiver import Receiver
+from byzflow.aggregation.rules.operator_trial import compute_sample_loss
+from byzflow.aggregation.rules.stages import list_stages
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.engine.declared_state import get_declared_state, get_sender_state
 from byzflow.engine.extras import COMMON_EXTRAS, RowNumbers, get_declared_extras, get_per_row_extras

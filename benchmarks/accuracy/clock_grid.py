@@ -53,8 +53,12 @@ class ClockGrid(Grid):
         with ExitStack() as stack:
             for module in "grace", "stragglers":
                 stack.enter_context(mock.patch(f"byzflow_flower.robust.{module}.time", self))
-            stack.enter_context(mock.patch("byzflow_flower.robust.waiting.QUIET_SECONDS", 0))  # no node comes later
-            stack.enter_context(mock.patch("byzflow_flower.robust.downloads.PATIENCE_S", None))  # a pull takes no time
+            stack.enter_context(
+                mock.patch("byzflow_flower.robust.waits.waiting.QUIET_SECONDS", 0)
+            )  # no node comes later
+            stack.enter_context(
+                mock.patch("byzflow_flower.robust.waits.downloads.PATIENCE_S", None)
+            )  # a pull takes no time
             yield
 
     def get_node_ids(self) -> list[int]:

@@ -25,7 +25,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
 import byzflow
-from byzflow.aggregation.layers import join_layers, split_layers
+from byzflow.aggregation.arrays.layers import join_layers, split_layers
 from byzflow.benchmark.drawn.cases import FAULTS, ONE_ANSWER
 from byzflow.benchmark.drawn.clients import prepare_clients
 from byzflow.benchmark.drawn.faults import LocalTraining

@@ -11,7 +11,7 @@ from __future__ import annotations
 import sys
 
 from benchmarks.accuracy.presets import ROOT
-from byzflow.aggregation.tolerance import Tolerance
+from byzflow.aggregation.rules.tolerance import Tolerance
 from byzflow.benchmark import results as stored
 from byzflow.benchmark.drawn import results as drawn
 from byzflow.benchmark.drawn.runner import Figures, run_cell

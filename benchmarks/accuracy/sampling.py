@@ -19,7 +19,7 @@ import numpy as np
 
 import byzflow
 from benchmarks.accuracy.healthy_sites import CLASSES, FIRST_ID, Federation, Model, Settings, write_model
-from byzflow.aggregation.choice import DEFAULT_FRACTION
+from byzflow.aggregation.rules.choice import DEFAULT_FRACTION
 from byzflow.benchmark.tables import format_table
 from byzflow_flower import Robust
 from byzflow_flower.cli.runs import silence_flower_log

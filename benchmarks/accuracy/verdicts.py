@@ -21,7 +21,7 @@ from scipy.special import expit
 
 import byzflow
 from benchmarks.accuracy.large_sites import print_large_sites
-from byzflow.aggregation.suspects import judge_updates, list_suspects
+from byzflow.aggregation.monitor.suspects import judge_updates, list_suspects
 from byzflow.benchmark.drawn.cases import BEYOND_F, NO_ATTACK, list_faults
 from byzflow.benchmark.drawn.receivers import WITHOUT_F
 from byzflow.benchmark.drawn.runner import run_cell

@@ -36,9 +36,9 @@ from benchmarks.sites.site_tables import (
 )
 from byzflow.benchmark.tables import format_table
 from byzflow.cli import group
-from byzflow.learning.coefficients import MISSING_WORD
-from byzflow.learning.data_files import _split_train_test
-from byzflow.learning.robust_fit import SHORT_STEP_ROUNDS
+from byzflow.learning.linear.coefficients import MISSING_WORD
+from byzflow.learning.linear.robust_fit import SHORT_STEP_ROUNDS
+from byzflow.learning.splits.data_files import _split_train_test
 
 FOR_CHOICE = {
     "insurance of wives by region": Table("pydataset", "Ecdat/HI", "region", "whi", excluded="wght"),

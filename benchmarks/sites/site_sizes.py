@@ -19,8 +19,8 @@ from sklearn.linear_model import LogisticRegression
 from byzflow import AttackNode, Federation, LearnerNode
 from byzflow.federation import Rounds
 from byzflow.learning import load, make_model
-from byzflow.learning.data_files import load_file
 from byzflow.learning.datasets import Split
+from byzflow.learning.splits.data_files import load_file
 
 ATTACKS = ("sign_flip(scale=10)", "alie(z=1.5)", "min_max", "opt_ipm")
 SEEDS = (0, 1, 2)

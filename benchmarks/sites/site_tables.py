@@ -39,8 +39,8 @@ from byzflow.config.deployment import deploy
 from byzflow.federation.processes.description_agreement import Agreement
 from byzflow.federation.processes.process_roles import make_process
 from byzflow.learning import load_model
-from byzflow.learning.data_files import _split_train_test
-from byzflow.learning.robust_fit import SHORT_STEP_ROUNDS
+from byzflow.learning.linear.robust_fit import SHORT_STEP_ROUNDS
+from byzflow.learning.splits.data_files import _split_train_test
 
 MAX_SITES, MIN_SITE_ROWS = 12, 4
 ATTACKS = ("sign_flip", "sign_flip(scale=10)", "labels")

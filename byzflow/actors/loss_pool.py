@@ -21,7 +21,7 @@ from byzflow.actors.pool import ActorPool
 from byzflow.actors.round_pool import RoundPool
 from byzflow.actors.subtask import SubTask
 from byzflow.actors.thread import ThreadBackend
-from byzflow.aggregation.server_loss import Loss
+from byzflow.aggregation.validation.server_loss import Loss
 from byzflow.aggregation.validation_loss import ValidationLoss
 from byzflow.common.global_rngs import borrow_global_rngs, fork_global_rngs
 from byzflow.errors import ArgumentError, SpecError, format_error

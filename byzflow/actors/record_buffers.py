@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from byzflow.aggregation.state_dicts import Arrays, Records, averages_statistics, make_buffer_median
+from byzflow.aggregation.arrays.state_dicts import Arrays, Records, averages_statistics, make_buffer_median
 from byzflow.errors import RowsError
 from byzflow.layout import Layout
 from byzflow.operators import Nonfinite, Operator

@@ -23,8 +23,8 @@ from byzflow.actors.calls import task_group
 from byzflow.actors.pool import ActorPool, Worker
 from byzflow.actors.record_buffers import RecordBuffers
 from byzflow.actors.tile import PackedVectors, Tile
-from byzflow.aggregation.state_dicts import Records, is_record
-from byzflow.common.numerics import is_finite
+from byzflow.aggregation.arrays.state_dicts import Records, is_record
+from byzflow.common.arrays.numerics import is_finite
 from byzflow.engine.execute import check_shardable
 from byzflow.engine.extras import PerRow, get_declared_extras
 from byzflow.engine.result import Aggregation

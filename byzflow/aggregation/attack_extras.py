@@ -12,7 +12,7 @@ from functools import cache
 from logging import getLogger
 from typing import Any
 
-from byzflow.aggregation.stages import list_inner_operators
+from byzflow.aggregation.rules.stages import list_inner_operators
 from byzflow.aggregation.state import encode_state, index_state_by_node, state_to_extras
 from byzflow.engine.declared_state import get_declared_state
 from byzflow.engine.result import Aggregation

@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping
 from logging import INFO, WARNING, getLogger
 from typing import Any, ClassVar
 
-from byzflow.aggregation.tolerance import Tolerance
+from byzflow.aggregation.rules.tolerance import Tolerance
 from byzflow.common.attributes import StoredPart
-from byzflow.common.name_lists import node_sort_key
+from byzflow.common.text.name_lists import node_sort_key
 from byzflow.engine.declared_state import Exclusion
 from byzflow.errors import sanitize_line
 from byzflow.verdicts.hosts import RoundHost

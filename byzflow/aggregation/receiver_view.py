@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from byzflow.aggregation.exclusion import report_state
+from byzflow.aggregation.memory.exclusion import report_state
 from byzflow.aggregation.receiver_log import ReceiverLog
-from byzflow.aggregation.server_loss import LossCheck
+from byzflow.aggregation.validation.server_loss import LossCheck
 from byzflow.operators import Operator
 from byzflow.verdicts.hosts import RoundHost
 

@@ -20,9 +20,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.common import formats
-from byzflow.common.numerics import view_as_bytes
-from byzflow.common.output_files import link_or_copy, replace_through, set_mode
+from byzflow.common.arrays.numerics import view_as_bytes
+from byzflow.common.files import formats
+from byzflow.common.files.output_files import link_or_copy, replace_through, set_mode
 from byzflow.common.system import sync_folder
 from byzflow.engine.extras import PerRow
 from byzflow.errors import ByzflowError, CheckpointError, NewerFormat, NotWritten, format_error

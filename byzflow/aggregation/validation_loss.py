@@ -19,14 +19,14 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from byzflow.aggregation.state_dicts import read_arrays
-from byzflow.aggregation.validation_batches import count_samples, is_sorted_by_class, map_tensors, shuffle_rows
-from byzflow.aggregation.validation_data import SampleReader
-from byzflow.aggregation.validation_step import ValidationStep
-from byzflow.aggregation.validation_trial import Rows, Trial, list_norms
+from byzflow.aggregation.arrays.state_dicts import read_arrays
+from byzflow.aggregation.validation.batches import count_samples, is_sorted_by_class, map_tensors, shuffle_rows
+from byzflow.aggregation.validation.data import SampleReader
+from byzflow.aggregation.validation.step import ValidationStep
+from byzflow.aggregation.validation.trial import Rows, Trial, list_norms
+from byzflow.common.arrays.module_arrays import strip_wrappers
 from byzflow.common.devices import CPU, choose_device
 from byzflow.common.global_rngs import fork_global_rngs
-from byzflow.common.module_arrays import strip_wrappers
 from byzflow.common.torch_internals import CHECKPOINT_PREFIX, is_batch_or_instance_norm, unwrap_compiled_module
 from byzflow.errors import ArgumentError, ModelError, SpecError, format_error, suggest_names
 from byzflow.rows import view_as_tensor

@@ -15,7 +15,7 @@ import torch
 from byzflow import __version__
 from byzflow.actors.calls import task_group
 from byzflow.actors.subtask import Pool, SubTask
-from byzflow.aggregation.stages import list_stages
+from byzflow.aggregation.rules.stages import list_stages
 from byzflow.benchmark.drawn.cases import is_catalogue_attack
 from byzflow.benchmark.drawn.data import check_data
 from byzflow.benchmark.drawn.results import split_rule

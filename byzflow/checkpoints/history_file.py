@@ -14,7 +14,7 @@ from logging import getLogger
 from pathlib import Path
 from typing import Any
 
-from byzflow.common.output_files import open_private
+from byzflow.common.files.output_files import open_private
 from byzflow.errors import NotWritten
 
 log = getLogger("byzflow")

@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from byzflow.aggregation.state import get_previous_path, get_scratch_folder
-from byzflow.common.output_files import MAX_START_BYTES
+from byzflow.common.files.output_files import MAX_START_BYTES
 from byzflow.errors import FederationError
 
 # The answers of Lustre without its option `flock`, of NFS without a lock service, and of some FUSE mounts.

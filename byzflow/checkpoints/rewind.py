@@ -26,7 +26,7 @@ from byzflow.checkpoints.run_folder import (
     read_abandoned,
     read_suspect_history,
 )
-from byzflow.common.output_files import link_or_copy, replace_file
+from byzflow.common.files.output_files import link_or_copy, replace_file
 from byzflow.common.system import sync_folder
 from byzflow.errors import CheckpointError, NotWritten
 from byzflow.upgrade.servers import infer_trained_more

@@ -18,7 +18,7 @@ from typing import Any
 from byzflow.aggregation import state as files
 from byzflow.checkpoints.history_file import HistoryFile, get_history_path
 from byzflow.checkpoints.lock import RunLock, identify_version
-from byzflow.common.output_files import link_or_copy
+from byzflow.common.files.output_files import link_or_copy
 from byzflow.errors import CheckpointError, FederationError, NewerFormat, NotWritten
 from byzflow.verdicts.suspect_history import SuspectHistory
 

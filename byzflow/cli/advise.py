@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from byzflow.cli.stdout import json_option, print_result
-from byzflow.common.json_text import json_text
+from byzflow.common.text.json_text import json_text
 from byzflow.errors import SpecError
 
 

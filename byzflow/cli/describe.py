@@ -8,7 +8,7 @@ import click
 
 from byzflow.cli.outputs import print_note
 from byzflow.cli.stdout import print_result, reserve_stdout
-from byzflow.common.output_files import replace_file
+from byzflow.common.files.output_files import replace_file
 
 
 @click.command(name="describe", short_help="Infer an editable schema from your data.")

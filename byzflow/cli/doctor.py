@@ -58,7 +58,7 @@ def command(as_json: bool, connect: str | None, keys: str | None, device: str | 
     """
     from rich.markup import escape
 
-    from byzflow.common.console import Console
+    from byzflow.common.text.console import Console
 
     if keys is not None and connect is None:
         raise ActorError("--keys is for --connect: give the URL of an actor server too, such as tcp://host:7000")

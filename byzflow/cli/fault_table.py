@@ -5,8 +5,8 @@ from __future__ import annotations
 import click
 import msgspec
 
-from byzflow.common.fault_file import summarize_faults
-from byzflow.common.json_text import json_text
+from byzflow.common.files.fault_file import summarize_faults
+from byzflow.common.text.json_text import json_text
 from byzflow.errors import sanitize_line
 from byzflow.verdicts.files import RunFile
 from byzflow.verdicts.ranks import judge_faults
@@ -25,7 +25,7 @@ def print_faults(file: RunFile, as_json: bool) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from byzflow.common.console import Console
+    from byzflow.common.text.console import Console
 
     console = Console(highlight=False)
     table = Table(box=None, header_style="bold", padding=(0, 2, 0, 0))

@@ -30,7 +30,7 @@ def command(kind: str | None, as_json: bool) -> None:
         return
     from rich.table import Table
 
-    from byzflow.common.console import Console
+    from byzflow.common.text.console import Console
     from byzflow.registry.auto import names_auto
     from byzflow.registry.catalogue import describe_operator, group_operators
     from byzflow.registry.plugins import KINDS, installed
@@ -80,7 +80,7 @@ def _print_keys(as_json: bool) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from byzflow.common.console import Console
+    from byzflow.common.text.console import Console
     from byzflow.config.key_table import describe_keys
 
     columns = ("key", "type and range", "default", "meaning")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from byzflow.common.output_files import replace_file
+from byzflow.common.files.output_files import replace_file
 from byzflow.errors import ByzflowError
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 import click
 
 from byzflow.cli.stdout import get_stdout
-from byzflow.common.output_files import check_kind
-from byzflow.common.terminal import CleanStream, escape_controls
+from byzflow.common.files.output_files import check_kind
+from byzflow.common.text.terminal import CleanStream, escape_controls
 from byzflow.errors import SpecError
 
 if TYPE_CHECKING:

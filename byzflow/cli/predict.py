@@ -12,8 +12,8 @@ import click
 
 from byzflow.cli.outputs import print_data, print_note
 from byzflow.cli.stdout import reserve_stdout
-from byzflow.common.json_text import json_text
-from byzflow.common.output_files import check_kind, replace_file
+from byzflow.common.files.output_files import check_kind, replace_file
+from byzflow.common.text.json_text import json_text
 from byzflow.errors import ModelError, format_error, sanitize_line
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ def command(
 
     from byzflow.common.metric_names import format_recalls
     from byzflow.federation.result_text import format_metrics
-    from byzflow.learning.data_files import prefix_errors_with_path
+    from byzflow.learning.splits.data_files import prefix_errors_with_path
     from byzflow.learning.trained_model import load_model
 
     model = load_model(model_file, None if maker is None else _make_module(maker), device=device)
@@ -149,7 +149,7 @@ def _compute_metrics(model: TrainedModel, samples: Samples, scores: Tensor) -> t
 
     from byzflow.learning.description.encoding import encode_labels
     from byzflow.learning.description.schema import join_words
-    from byzflow.learning.metrics import compute_metrics
+    from byzflow.learning.steps.metrics import compute_metrics
     from byzflow.learning.task import Task
 
     if samples.labels is None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from byzflow.common.terminal import quote_argument
+from byzflow.common.text.terminal import quote_argument
 from byzflow.errors import ByzflowError, CheckpointError, sanitize_line
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from byzflow.common.last_evaluations import format_last_evaluations
 from byzflow.common.metric_names import compute_sort_key, drop_recalls, format_recalls
 from byzflow.federation.result_text import compute_mean_weights, format_kept_round, format_site_table, get_site_results
 from byzflow.federation.round_report import History, RoundReport
-from byzflow.learning.coefficients import Coefficients, format_coefficients
+from byzflow.learning.linear.coefficients import Coefficients, format_coefficients
 from byzflow.peers.network.messages import NodeId
 from byzflow.verdicts.conversion import convert_run
 from byzflow.verdicts.files import make_verdict

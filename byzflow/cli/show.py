@@ -28,7 +28,7 @@ def command(name: str, as_json: bool) -> None:
     from rich.markup import escape
     from rich.table import Table
 
-    from byzflow.common.console import Console
+    from byzflow.common.text.console import Console
     from byzflow.places import find_places
     from byzflow.registry.auto import names_auto
     from byzflow.registry.catalogue import describe_name

@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from byzflow.common.terminal import CleanStream
+from byzflow.common.text.terminal import CleanStream
 
 Command = Callable[..., Any]
 STDOUT_FD, STDERR_FD = 1, 2

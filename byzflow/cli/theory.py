@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from byzflow.cli.stdout import json_option, print_result
-from byzflow.common.json_text import json_text
+from byzflow.common.text.json_text import json_text
 
 LEGEND = """breakdown: the share of Byzantine updates up to which the result is bounded
 kappa: the result's squared distance to the honest mean, in honest variances
@@ -47,7 +47,7 @@ def command(
     from rich.table import Table
 
     from byzflow.aggregation.theory import theory
-    from byzflow.common.console import Console
+    from byzflow.common.text.console import Console
     from byzflow.registry.auto import choose_policy, replace_auto
     from byzflow.registry.catalogue import list_simple_aggregators
 

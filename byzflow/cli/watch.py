@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import click
 
 from byzflow.cli.outputs import print_note
-from byzflow.common.json_text import json_text
+from byzflow.common.text.json_text import json_text
 from byzflow.errors import ByzflowError, sanitize_line
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def command(file: Path, as_json: bool) -> None:
     yet. A stall is reported when a round takes five times longer than usual. A run with many rounds is shown less
     often, so that judging it takes at most 5% of a core.
     """
-    from byzflow.common.console import Console
+    from byzflow.common.text.console import Console
     from byzflow.verdicts.files import RunFile
 
     run, console = RunFile(file), Console(highlight=False)

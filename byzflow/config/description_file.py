@@ -9,10 +9,10 @@ from typing import Any
 
 import msgspec
 
-from byzflow.common import formats
+from byzflow.common.files import formats
 from byzflow.config.typed_file import convert_to_struct, read_config_file
-from byzflow.learning.data_files import prefix_errors_with_path
 from byzflow.learning.description.schema import Description
+from byzflow.learning.splits.data_files import prefix_errors_with_path
 
 COLUMNS_COMMENT = """\
 # The kind of a column decides which of its other keys count:

@@ -34,12 +34,12 @@ from byzflow.learning.datasets import Split, get_people, list_site_files
 from byzflow.learning.description.schema import join_words
 from byzflow.learning.models import draw_normal_parameters, make_model
 from byzflow.learning.partitions import OPTIONS, OWN, partition, partition_by_groups
-from byzflow.learning.person_split import hold_out_people
-from byzflow.learning.placement import get_module_device, move_batch
 from byzflow.learning.randomness import derive_seed, seed_global_rngs
 from byzflow.learning.samples import MIN_ROWS
+from byzflow.learning.splits.person_split import hold_out_people
+from byzflow.learning.steps.placement import get_module_device, move_batch
+from byzflow.learning.steps.training import can_draw_random_numbers
 from byzflow.learning.task import CLASSIFICATION, Task
-from byzflow.learning.training import can_draw_random_numbers
 from byzflow.learning.transforms import Moments
 from byzflow.operators import Attack
 from byzflow.peers.network.messages import NodeId

@@ -16,11 +16,11 @@ from byzflow.federation.federation import Federation, get_solver_state
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.rounds.node_context import call_node
 from byzflow.federation.rounds.schedule import Run
-from byzflow.learning.coefficient_marks import mark_lines
-from byzflow.learning.coefficients import Coefficients, compute_coefficients, join_arrays
-from byzflow.learning.linear_rounds import MISSING_LEVELS
+from byzflow.learning.linear.coefficient_marks import mark_lines
+from byzflow.learning.linear.coefficients import Coefficients, compute_coefficients, join_arrays
+from byzflow.learning.linear.linear_rounds import MISSING_LEVELS
+from byzflow.learning.linear.missing_levels import name_missing_levels
 from byzflow.learning.linear_solver import State
-from byzflow.learning.missing_levels import name_missing_levels
 from byzflow.learning.trained_model import read_model_file
 
 UNUSED_KEYS = (

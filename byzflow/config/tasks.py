@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from byzflow.aggregation.trusted_nodes import can_trust
+from byzflow.aggregation.rules.trusted_nodes import can_trust
 from byzflow.config.config import Config
 from byzflow.config.data import Pair
 from byzflow.config.resolved import Resolved
@@ -18,8 +18,8 @@ from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import SpecError, sanitize_line
 from byzflow.federation.site_metrics import MAX_SITES
 from byzflow.learning.datasets import Split
-from byzflow.learning.metrics import MAX_DETAILED_CLASSES
 from byzflow.learning.partitions import OWN
+from byzflow.learning.steps.metrics import MAX_DETAILED_CLASSES
 from byzflow.learning.task import MAX_NAME_LENGTH, Task, compute_balanced_weights, resolve_class_weights
 from byzflow.peers.network.messages import NodeId
 

@@ -13,7 +13,7 @@ from typing import Any, TypeVar, get_args, get_origin
 
 import msgspec
 
-from byzflow.common import text_files
+from byzflow.common.files import text_files
 from byzflow.errors import ByzflowError, SpecError, suggest_names
 
 T = TypeVar("T")

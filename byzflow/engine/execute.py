@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.common.flat_arrays import read_plain_rows
+from byzflow.common.arrays.flat_arrays import read_plain_rows
 from byzflow.engine.array_passes import ArrayPasses
 from byzflow.engine.clamping import measure_rows, sum_clamped_rows
 from byzflow.engine.declared_state import close_state, open_state

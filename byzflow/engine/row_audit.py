@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.common.numerics import is_finite
+from byzflow.common.arrays.numerics import is_finite
 from byzflow.engine.device_passes import compute_squared_distances
 from byzflow.engine.host_copies import copy_rows_to_host, needs_host_copy
 from byzflow.engine.tile_math import apply_columns, choose_tile_width

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.common.flat_arrays import check_storage
+from byzflow.common.arrays.flat_arrays import check_storage
 from byzflow.engine.device_tiles import read_spans
 from byzflow.engine.host_copies import HostCopy, copy_rows_to_host, needs_host_copy
 from byzflow.engine.tile_math import choose_tile_width

@@ -17,8 +17,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.common.flat_arrays import check_storage
-from byzflow.common.numerics import is_finite
+from byzflow.common.arrays.flat_arrays import check_storage
+from byzflow.common.arrays.numerics import is_finite
 from byzflow.engine import kernels
 from byzflow.engine.declared_state import STATE, get_declared_state
 from byzflow.engine.extras import get_per_row_extras

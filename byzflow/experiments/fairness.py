@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.config.config import Config
 from byzflow.config.sections import AttackSection
 from byzflow.errors import ByzflowError, NotEnoughSenders

@@ -13,8 +13,8 @@ import msgspec
 import torch
 from torch import Tensor
 
+from byzflow.aggregation.arrays.layers import needs_layers
 from byzflow.aggregation.attack_extras import needs_aggregator_state
-from byzflow.aggregation.layers import needs_layers
 from byzflow.common.metric_names import add_site_prefix
 from byzflow.config import schemas
 from byzflow.config.config import Config, flatten_keys
@@ -31,7 +31,7 @@ from byzflow.federation.rounds.node_context import STEPS
 from byzflow.federation.runtime.members import INLINE
 from byzflow.learning import datasets, partitions
 from byzflow.learning.optimizer import STACKABLE_FIELDS, OptimizerStep
-from byzflow.learning.placement import move_batch
+from byzflow.learning.steps.placement import move_batch
 from byzflow.learning.task import Task
 from byzflow.learning.together import STACKABLE_MODELS, LinearLayers
 from byzflow.operators import Attack, Operator

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
 from byzflow.common.metric_names import compute_sort_key
-from byzflow.common.name_lists import join_names, join_versions
+from byzflow.common.text.name_lists import join_names, join_versions
 from byzflow.config.config import Config
 from byzflow.experiments.identity import resolve_config
 from byzflow.experiments.latex_text import escape_latex

@@ -11,8 +11,8 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from byzflow.common.json_text import json_text
 from byzflow.common.metric_names import RECALL, drop_recalls, is_unit_interval_metric
+from byzflow.common.text.json_text import json_text
 from byzflow.errors import sanitize_line
 from byzflow.experiments.page import render_head
 from byzflow.experiments.report import format_metric, has_unit, pick_colours

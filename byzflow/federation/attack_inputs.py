@@ -9,6 +9,14 @@ from typing import Any
 
 from torch import Tensor
 
+from byzflow.aggregation.arrays.layers import (
+    Layers,
+    apply_attack,
+    join_layers,
+    needs_layers,
+    split_attack_extras,
+    split_layers,
+)
 from byzflow.aggregation.attack_extras import (
     AttackInputs,
     advance_attack_state,
@@ -20,17 +28,9 @@ from byzflow.aggregation.attack_extras import (
     needs_aggregator_state,
     report_missing_extras,
 )
-from byzflow.aggregation.layers import (
-    Layers,
-    apply_attack,
-    join_layers,
-    needs_layers,
-    split_attack_extras,
-    split_layers,
-)
-from byzflow.aggregation.stages import list_inner_operators
+from byzflow.aggregation.rules.stages import list_inner_operators
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
-from byzflow.learning.descent import DescentProbe
+from byzflow.learning.attacks.descent import DescentProbe
 from byzflow.learning.learner import Learner
 from byzflow.operators import Attack, takes_round_start
 from byzflow.poisoning import LocalAttack

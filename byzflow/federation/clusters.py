@@ -21,7 +21,7 @@ from torch import Tensor
 
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.aggregation.state import ByNode
-from byzflow.common.numerics import is_finite
+from byzflow.common.arrays.numerics import is_finite
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import NodeContext

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from byzflow.errors import RowsError, SpecError
 from byzflow.federation.nodes import AttackNode, LearnerNode
-from byzflow.learning.placement import move_batch
+from byzflow.learning.steps.placement import move_batch
 from byzflow.poisoning import PoisoningAttack
 
 MAX_AIM_SAMPLES = 128

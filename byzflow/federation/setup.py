@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from byzflow.aggregation.choice import Group
+from byzflow.aggregation.rules.choice import Group
 from byzflow.federation import programs
 from byzflow.federation.clusters import GROUPS_SETTING, cluster
 from byzflow.federation.rounds.aggregation import NodeAggregator

@@ -13,7 +13,7 @@ from typing import Any
 
 from byzflow.aggregation.reported_scores import compute_clipped_mean, summarize_scores
 from byzflow.common.metric_names import ROBUST, compute_sort_key, drop_recalls, is_unit_interval_metric
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.peers.network.messages import NodeId
 from byzflow.records.record import RoundRecord
 from byzflow.verdicts.evaluations import ScoreGaps

@@ -71,7 +71,7 @@ class RobustOp(Operator):
         return self.operator(rows, **extras)
 
     def _aggregates_records(self, rows: Any) -> bool:
-        from byzflow.aggregation.state_dicts import is_record
+        from byzflow.aggregation.arrays.state_dicts import is_record
         from byzflow.operators import Attack
 
         return is_record(rows) and RobustOp.takes(self.operator) and not isinstance(self.operator, Attack)
@@ -119,7 +119,7 @@ def _count_runs(node_name: str, spec: str) -> Iterator[int]:
 
 @lru_cache(maxsize=256)
 def _needs_whole_rows(operator: Any) -> bool:
-    from byzflow.aggregation.operator_trial import try_operator
+    from byzflow.aggregation.rules.operator_trial import try_operator
 
     try:
         with_small_f = operator.shrunk(max(0, operator.declared - 1))  # an exact search grows quickly with f

@@ -14,8 +14,8 @@ import numpy as np
 from torch import Tensor
 
 from byzflow.actors.waiting import GraphRun, Priority, Step
-from byzflow.common.module_arrays import is_plain_tensor
-from byzflow.common.name_lists import join_names
+from byzflow.common.arrays.module_arrays import is_plain_tensor
+from byzflow.common.text.name_lists import join_names
 from byzflow.graph.nodes import ComputationGraph
 
 # Steps that overtake may wait for those that they have passed, so the order changes only when memory demands it.

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from byzflow.actors.subtask import Pool
-from byzflow.common.numerics import view_as_bytes
+from byzflow.common.arrays.numerics import view_as_bytes
 from byzflow.errors import GraphError
 from byzflow.graph.nodes import ComputationGraph
 from byzflow.graph.scheduler import NodeScheduler

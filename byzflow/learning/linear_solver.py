@@ -29,7 +29,7 @@ class LinearSolver:
 
     With the plain mean it is L-BFGS, which converges to the pooled fit. An attacker could fake the curvature that
     L-BFGS relies on. So with `is_robust` it takes short steps with momentum, divided by the norm of all gradients.
-    `byzflow.learning.robust_fit` has the rounds after these steps.
+    `byzflow.learning.linear.robust_fit` has the rounds after these steps.
     """
 
     is_robust: bool

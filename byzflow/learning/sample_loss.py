@@ -12,8 +12,8 @@ from byzflow.errors import DataError
 from byzflow.learning.batches import TensorBatches
 from byzflow.learning.learner import Learner
 from byzflow.learning.model_vector import ModelVector
-from byzflow.learning.placement import move_batch
-from byzflow.learning.training import compute_batch_loss
+from byzflow.learning.steps.placement import move_batch
+from byzflow.learning.steps.training import compute_batch_loss
 
 MAX_BATCH_SAMPLES = 256
 

@@ -13,7 +13,7 @@ from byzflow.common import torch_internals
 from byzflow.common.blocking import find_running_loop
 from byzflow.learning.learner import Learner
 from byzflow.learning.optimizer import OptimizerStep, update_running_mean
-from byzflow.learning.placement import move_batch
+from byzflow.learning.steps.placement import move_batch
 from byzflow.learning.task import Task
 
 STACKABLE_MODELS = ("softmax", "mlp", "fc_mnist")

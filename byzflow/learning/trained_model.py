@@ -18,10 +18,13 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from byzflow.aggregation.state import as_checkpoint_error, read_state_file
-from byzflow.common import formats
-from byzflow.common.partial_state import FROZEN_KEY
+from byzflow.common.arrays.partial_state import FROZEN_KEY
+from byzflow.common.files import formats
 from byzflow.errors import CheckpointError, DataError, ModelError, NewerFormat, format_error
-from byzflow.learning.checkpoint_model import (
+from byzflow.learning.description.encoding import as_numbers, encode_inputs, match_columns, suggest_columns
+from byzflow.learning.description.far_numbers import find_far_rows
+from byzflow.learning.description.schema import Description, Input, Label, fold_word, format_number, join_words
+from byzflow.learning.model_files.checkpoint_model import (
     is_checkpoint,
     load_learner_states,
     load_named_arrays,
@@ -29,17 +32,14 @@ from byzflow.learning.checkpoint_model import (
     select_learner_states,
     split_learner_states,
 )
-from byzflow.learning.data_files import as_table, prefix_errors_with_path, read_raw
-from byzflow.learning.description.encoding import as_numbers, encode_inputs, match_columns, suggest_columns
-from byzflow.learning.description.far_numbers import find_far_rows
-from byzflow.learning.description.schema import Description, Input, Label, fold_word, format_number, join_words
-from byzflow.learning.layers import build_layers, describe_layers
-from byzflow.learning.model_file import check_model_format
-from byzflow.learning.placement import get_module_device, move_batch, move_module
+from byzflow.learning.model_files.layers import build_layers, describe_layers
+from byzflow.learning.model_files.model_file import check_model_format
 from byzflow.learning.readers.cells import MISSING, normalize_cell, parse_number
 from byzflow.learning.readers.image_folders import decode_images
 from byzflow.learning.readers.text_columns import align_names
 from byzflow.learning.samples import Column, Numbers, ReadOptions, Samples, Words
+from byzflow.learning.splits.data_files import as_table, prefix_errors_with_path, read_raw
+from byzflow.learning.steps.placement import get_module_device, move_batch, move_module
 from byzflow.learning.transforms import standardize
 
 log = logging.getLogger("byzflow.data")

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.linalg import norm
 from torch import Tensor
 
-from byzflow.aggregation.monitor_sample import sample_updates
+from byzflow.aggregation.monitor.sample import sample_updates
 from byzflow.peers.network.messages import NodeId
 
 MAX_ALLOWANCE = 3

@@ -10,11 +10,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from byzflow.aggregation.arrays.layers import join_layers
 from byzflow.aggregation.attack_extras import AttackInputs, describe_dropped_nan, warn_of_mirrored_sign
-from byzflow.aggregation.layers import join_layers
-from byzflow.common.numerics import is_finite
+from byzflow.common.arrays.numerics import is_finite
 from byzflow.errors import NonFiniteRows, NotEnoughSenders, SpecError
-from byzflow.learning.job_attack import (
+from byzflow.learning.attacks.job_attack import (
     Row,
     add_local_inputs,
     get_wanted_class,

@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.aggregation.common_numbers import compute_median_numbers, find_majority, restore_numbers
+from byzflow.aggregation.arrays.common_numbers import compute_median_numbers, find_majority, restore_numbers
 from byzflow.aggregation.participation import resolve_aggregator
-from byzflow.common.numerics import is_finite
+from byzflow.common.arrays.numerics import is_finite
 from byzflow.peers.module_state import State
 from byzflow.peers.vector_aggregator import is_valid_vector
 

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from byzflow.actors.mailbox import Message
-from byzflow.common.numerics import is_finite, view_bits
+from byzflow.common.arrays.numerics import is_finite, view_bits
 from byzflow.errors import NotWritten, WireError
 from byzflow.peers.compression import Change, Encoder, decode_change, is_change, measure_distance, store_state
 from byzflow.peers.loop_peer import FIRST, MIXED, LoopPeer, Offer

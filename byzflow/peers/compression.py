@@ -16,9 +16,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.common.mapped_arrays import allocate_mapped, copy_to_mapped
-from byzflow.common.numerics import is_finite
+from byzflow.common.arrays.numerics import is_finite
 from byzflow.errors import WireError
+from byzflow.peers.mapped_arrays import allocate_mapped, copy_to_mapped
 from byzflow.peers.module_contract import CODE_BITS
 from byzflow.peers.module_state import State
 

@@ -8,9 +8,9 @@ from logging import getLogger
 import torch
 from torch import Tensor
 
-from byzflow.aggregation.common_numbers import find_majority, restore_numbers
-from byzflow.aggregation.model_arrays import is_statistic
-from byzflow.common.numerics import is_finite, view_bits
+from byzflow.aggregation.arrays.common_numbers import find_majority, restore_numbers
+from byzflow.aggregation.arrays.model_arrays import is_statistic
+from byzflow.common.arrays.numerics import is_finite, view_bits
 from byzflow.peers.catch_up import compute_median_state
 from byzflow.peers.module_state import ModuleState, State
 from byzflow.peers.module_warnings import format_names

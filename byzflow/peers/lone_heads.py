@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from byzflow.common.name_patterns import summarize_names
+from byzflow.common.arrays.name_patterns import summarize_names
 from byzflow.errors import ModelError
 
 HEAD_ROUNDS = 3  # sampled heads and experts change from round to round

@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.utils.parametrize import ParametrizationList
 
-from byzflow.aggregation.model_arrays import is_statistic
-from byzflow.common.module_arrays import check_array, get_saved_buffers, is_plain_tensor, strip_wrappers
-from byzflow.common.name_patterns import is_match, select_names
-from byzflow.common.numerics import is_finite, view_bits
+from byzflow.aggregation.arrays.model_arrays import is_statistic
+from byzflow.common.arrays.module_arrays import check_array, get_saved_buffers, is_plain_tensor, strip_wrappers
+from byzflow.common.arrays.name_patterns import is_match, select_names
+from byzflow.common.arrays.numerics import is_finite, view_bits
 from byzflow.common.torch_internals import list_unpersistent_buffers
 from byzflow.errors import ModelError
 

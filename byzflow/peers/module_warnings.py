@@ -13,8 +13,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from byzflow.common.module_arrays import locate_array
-from byzflow.common.name_patterns import summarize_names
+from byzflow.common.arrays.module_arrays import locate_array
+from byzflow.common.arrays.name_patterns import summarize_names
 from byzflow.errors import ModelError
 from byzflow.peers.lone_heads import HEAD_ROUNDS, MAX_DECAY_RATIO
 from byzflow.peers.mixer import Received

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.peers.network.messages import NodeId
 from byzflow.peers.network.protocol import MAX_ROUND, Contract
 from byzflow.records.record import RoundRecord

@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from byzflow.aggregation.monitor_sample import sample_updates
-from byzflow.common.name_lists import join_names
+from byzflow.aggregation.monitor.sample import sample_updates
+from byzflow.common.text.name_lists import join_names
 from byzflow.peers.mixer import Received
 from byzflow.peers.network.messages import NodeId
 from byzflow.records.record import RoundRecord

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.aggregation.layers import (
+from byzflow.aggregation.arrays.layers import (
     Layers,
     count_coordinates,
     needs_layers,
@@ -21,13 +21,13 @@ from byzflow.aggregation.layers import (
     split_layers,
     view_as_layers,
 )
-from byzflow.aggregation.monitor_sample import sample_updates
+from byzflow.aggregation.monitor.sample import sample_updates
+from byzflow.aggregation.monitor.update_warnings import Observation
 from byzflow.aggregation.participation import Neutral, resolve_aggregator
-from byzflow.aggregation.receiver import Receiver
-from byzflow.aggregation.round_updates import RoundUpdates
-from byzflow.aggregation.stages import list_inner_operators
-from byzflow.aggregation.update_warnings import Observation
-from byzflow.common.numerics import is_finite
+from byzflow.aggregation.round.receiver import Receiver
+from byzflow.aggregation.round.updates import RoundUpdates
+from byzflow.aggregation.rules.stages import list_inner_operators
+from byzflow.common.arrays.numerics import is_finite
 from byzflow.engine.declared_state import pack_state
 from byzflow.engine.extras import select_extras_with_votes
 from byzflow.engine.result import Aggregation

@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 
-from byzflow.common import formats, text_files
-from byzflow.common.fault_file import LINE_START, Fault
-from byzflow.common.output_files import is_complete_line, is_torn_line
+from byzflow.common.files import formats, text_files
+from byzflow.common.files.fault_file import LINE_START, Fault
+from byzflow.common.files.output_files import is_complete_line, is_torn_line
 from byzflow.errors import SpecError
 from byzflow.records.record import RoundRecord
 from byzflow.records.round_audit import RoundAudit

@@ -10,7 +10,7 @@ from typing import Any, Self
 
 import msgspec
 
-from byzflow.common.name_lists import insert_names
+from byzflow.common.text.name_lists import insert_names
 from byzflow.records.record import Basis, RoundRecord
 from byzflow.records.tables import REMOVED
 from byzflow.upgrade.audits import upgrade_audit

@@ -9,8 +9,8 @@ from dataclasses import fields
 from logging import getLogger
 from pathlib import Path
 
-from byzflow.common.json_text import json_text
-from byzflow.common.output_files import append_bytes, cut_file
+from byzflow.common.files.output_files import append_bytes, cut_file
+from byzflow.common.text.json_text import json_text
 from byzflow.errors import ByzflowError
 from byzflow.records.reader import Record, RecordFile
 from byzflow.records.record import UNSTORED_FIELDS, RoundRecord

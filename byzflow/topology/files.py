@@ -14,7 +14,7 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
-from byzflow.common import text_files
+from byzflow.common.files import text_files
 from byzflow.errors import SpecError, format_error
 from byzflow.topology.graph import MAX_EDGES, Node, Topology, validate_node_ids
 from byzflow.topology.sources import build_weighted_topology, convert_matrix, convert_networkx, merge_mirrored_edges

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from logging import getLogger
 from pathlib import Path
 
-from byzflow.common.output_files import replace_file, set_mode
+from byzflow.common.files.output_files import replace_file, set_mode
 from byzflow.errors import ActorError
 
 log = getLogger("byzflow")

@@ -21,7 +21,7 @@ import msgspec
 import numpy as np
 import torch
 
-from byzflow.common.numerics import view_as_bytes
+from byzflow.common.arrays.numerics import view_as_bytes
 from byzflow.errors import WireError
 from byzflow.transport.arena import compute_aligned_offsets
 from byzflow.transport.link import Frame

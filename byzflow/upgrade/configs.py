@@ -15,10 +15,11 @@ from byzflow.config.stored_split import PERSON, TEST_FILES, agrees_on_descriptio
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import SpecError
 from byzflow.federation.runtime.saved_run import SavedRun
-from byzflow.learning import data_files, datasets
+from byzflow.learning import datasets
 from byzflow.learning.description.schema import Description
 from byzflow.learning.readers.columns import FEW_REPEATS_REASON, SPLIT_PERSON_REASON
 from byzflow.learning.samples import EACH_ROW, Kind, Words
+from byzflow.learning.splits import data_files
 from byzflow.learning.trained_model import DESCRIPTION
 from byzflow.upgrade.people import find_person, holds_out_recognized_people
 

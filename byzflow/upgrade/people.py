@@ -15,9 +15,9 @@ from byzflow.config.data import load_configured_description, make_read_options
 from byzflow.errors import ByzflowError
 from byzflow.learning.description.schema import Description, fold_name
 from byzflow.learning.description.screening import count_values, encode_values
-from byzflow.learning.person_split import Indices, number_people
 from byzflow.learning.readers.dispatch import read_samples
 from byzflow.learning.samples import EACH_ROW, MIN_ROWS, Column, ReadOptions, Samples, Words
+from byzflow.learning.splits.person_split import Indices, number_people
 
 ROLE = "(pat|patient|subject|person|participant|customer|client|user|member|employee|student)"
 ID_HEADER = re.compile(rf"\b{ROLE}(en)? ?(id|no|nr|num|number|code|key|ref)$|^(pid|mrn|ssn|pseudonym)$")

@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from statistics import median, median_low
 from typing import TYPE_CHECKING
 
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.errors import sanitize_line
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from byzflow.common.metric_names import drop_recalls, hides_rare_classes
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.verdicts.rounds import MAX_NAMES, Round
 from byzflow.verdicts.training import MIN_SITE_SAMPLES
 

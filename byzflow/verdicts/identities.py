@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
 
-from byzflow.common.name_lists import join_names
-from byzflow.common.terminal import quote_argument
+from byzflow.common.text.name_lists import join_names
+from byzflow.common.text.terminal import quote_argument
 from byzflow.errors import SpecError, sanitize_line
 from byzflow.verdicts.participants import collect_claims, is_size_claim
 from byzflow.verdicts.rounds import Round, rename_tables

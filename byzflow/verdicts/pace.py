@@ -11,7 +11,7 @@ from itertools import pairwise
 from statistics import median, median_low
 from typing import Any
 
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.verdicts.hosts import PEER
 from byzflow.verdicts.participants import format_rounds
 from byzflow.verdicts.protection import Basis

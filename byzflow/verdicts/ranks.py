@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median_low
 
-from byzflow.common.fault_file import (
+from byzflow.common.files.fault_file import (
     COMMON_FAILURE,
     DIFFERS,
     EXCLUDED,
@@ -17,7 +17,7 @@ from byzflow.common.fault_file import (
     FaultSummary,
     summarize_faults,
 )
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.verdicts.rounds import MAX_NAMES, Round
 from byzflow.verdicts.verdict import SUSPECT, UNUSUAL, Finding, Verdict
 

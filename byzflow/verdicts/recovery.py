@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from byzflow.common.name_lists import join_names
-from byzflow.common.terminal import quote_argument
+from byzflow.common.text.name_lists import join_names
+from byzflow.common.text.terminal import quote_argument
 from byzflow.verdicts.rounds import FLOWER, MAX_NAMES, Round
 from byzflow.verdicts.suspect_history import SuspectHistory, find_common_clean_round
 

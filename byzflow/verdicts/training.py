@@ -9,7 +9,7 @@ from itertools import pairwise
 from statistics import median
 
 from byzflow.common.metric_names import MAX_RECALLS, RECALL, hides_rare_classes, select_trimmed
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.verdicts.rounds import MAX_NAMES, SOLVER_CONVERGED, Round
 
 MIN_TREND_ROUNDS = 10

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow.records.tables import SharedTable
 from byzflow.upgrade.audits import upgrade_entry

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from byzflow.common.fault_file import Fault
+from byzflow.common.files.fault_file import Fault
 from byzflow.records.reader import RecordFile
 
 

@@ -22,9 +22,9 @@ EXEMPT_FUNCTIONS = {
     "byzflow/verdicts/suspect_history.py:from_json",
     "strategies/byzflow_flower/cli/try_legacy.py:_read_result",  # Flower counts it as a failed client
     "strategies/byzflow_flower/mods/absent.py:crash",
-    "strategies/byzflow_lightning/ddp/loader_workers.py:_handle_child_exit",  # torch's own error, raised later
-    "strategies/byzflow_lightning/ddp/loader_workers.py:_read",
-    "strategies/byzflow_lightning/ddp/loaders.py:__len__",  # Lightning catches it
+    "strategies/byzflow_lightning/ddp/loading/loader_workers.py:_handle_child_exit",  # torch's own error, raised later
+    "strategies/byzflow_lightning/ddp/loading/loader_workers.py:_read",
+    "strategies/byzflow_lightning/ddp/loading/loaders.py:__len__",  # Lightning catches it
 }
 
 

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from byzflow.cli import group
-from byzflow.common.fault_file import Fault, append_fault
+from byzflow.common.files.fault_file import Fault, append_fault
 from byzflow.records.reader import RecordFile
 
 FAULT = Fault(

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from byzflow.common.numerics import compute_norm, compute_sum, is_finite
+from byzflow.common.arrays.numerics import compute_norm, compute_sum, is_finite
 from tests.allocations import measure_largest_allocation
 
 

@@ -32,7 +32,7 @@ CLIENT_POOL_FILE = (
 )  # a simulation sends them to its own workers
 LOSS_POOL_FILE = CORE / "actors" / "loss_pool.py"  # a server sends its loss to workers that accept code
 DIGEST_FILES = {  # they pickle into a hash, with these names of the module, and load nothing
-    ROOT / "strategies/byzflow_flower/robust/strategy_state.py": {"Pickler", "PickleBuffer", "HIGHEST_PROTOCOL"},
+    ROOT / "strategies/byzflow_flower/robust/stored/strategy_state.py": {"Pickler", "PickleBuffer", "HIGHEST_PROTOCOL"},
     ROOT / "strategies/byzflow_lightning/reducer/samplers.py": {"Pickler"},
 }
 

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import byzflow
-from byzflow.common import array_groups
+from byzflow.common.arrays import array_groups
 from tests.federation.loop_peers import WAIT_S, run_sites
 
 SENDERS = 5

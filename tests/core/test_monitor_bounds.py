@@ -7,14 +7,15 @@ import numpy as np
 import pytest
 import torch
 
-from byzflow.aggregation import absent_senders, changes, opposition, suspects, update_warnings
-from byzflow.aggregation.comparison import compare_updates
-from byzflow.aggregation.concentration import describe_concentration
-from byzflow.aggregation.exclusion import list_damped, list_exclusions, list_harmful, may_change_in_absence
-from byzflow.aggregation.monitor import Standings
-from byzflow.aggregation.monitor_sample import sample_updates
+from byzflow.aggregation.memory import absent_senders
+from byzflow.aggregation.memory.exclusion import list_damped, list_exclusions, list_harmful, may_change_in_absence
+from byzflow.aggregation.monitor import changes, opposition, suspects, update_warnings
+from byzflow.aggregation.monitor.comparison import compare_updates
+from byzflow.aggregation.monitor.concentration import describe_concentration
+from byzflow.aggregation.monitor.sample import sample_updates
+from byzflow.aggregation.monitor.senders import Standings
+from byzflow.aggregation.monitor.update_warnings import Observation, UpdateWarnings
 from byzflow.aggregation.state import ByNode
-from byzflow.aggregation.update_warnings import Observation, UpdateWarnings
 from byzflow.registry.spec import parse
 from byzflow.rows import Rows
 from byzflow.verdicts.evidence import STRONG, WEAK, Evidence, Source

@@ -35,7 +35,7 @@ STDLIB_PRIVATE_NAMES = {
 OWN_PRIVATE_NAMES = {
     "byzflow.actors.conformance": {"_inside"},  # a method of its own test object
     "byzflow.actors.waiting": {"_default_executor", "_max_workers"},  # of asyncio; without them, no step passes
-    "byzflow.aggregation.exclusion": {"_report_server_loss"},  # of Operator; the manual documents it
+    "byzflow.aggregation.memory.exclusion": {"_report_server_loss"},  # of Operator; the manual documents it
     "byzflow.engine.kernels": {"_kernels_"},
     "byzflow.peers.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink
     "byzflow.peers.network.tcp": {"_close_after_delivery"},
@@ -43,10 +43,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow.cli.node": {"_format_line"},  # of a RoundReport
     "byzflow.graph.scheduler": {"_get_pool_advice", "_may_use_pool"},  # of byzflow's steps
     "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
-    "byzflow_flower.robust.inner_strategy": {"_run"},  # these three of Robust
-    "byzflow_flower.robust.scores": {"_run"},
-    "byzflow_flower.robust.step": {"_buffer_rule"},  # of Robust
-    "byzflow_flower.robust.stragglers": {"_deliver_to_workers", "_get_attack_state"},  # of LocalGrid and AttackedGrid
+    "byzflow_flower.robust.waits.stragglers": {"_deliver_to_workers", "_get_attack_state"},  # of byzflow's grids
     "byzflow_lightning.ddp.requeue": {"_stall_watch"},  # of the robust strategy
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
     "byzflow.config.build": {"_examples"},
@@ -71,7 +68,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow_compat.red.worker_side": {"_train"},
     "byzflow_compat.red.nodes": {"_end_program"},
     "byzflow_compat.red.remote_handle": {"_setup_train", "_train", "_continue_without", "_is_closed", "_record_death"},
-    "byzflow_lightning.ddp.metrics": {"_epoch_end"},  # the end of the names of hooks
+    "byzflow_lightning.ddp.scores.metrics": {"_epoch_end"},  # the end of the names of hooks
     "byzflow_lightning.watch.rank_watch": {"_parameters"},  # its own, which a copy leaves out
     "byzflow_lightning.reducer.robust_reducer": {"_aggregate_in"},  # a key of its pickles
     "byzflow_lightning.attacks.buckets": {"_wrap_reduction"},  # of RobustReducer
@@ -79,7 +76,7 @@ OWN_PRIVATE_NAMES = {
     # Of byzflow's RobustReducer, and of its audit
     "byzflow_lightning.ddp.fetching": {"_rule"},
     "byzflow_lightning.ddp.strategy": {"_rule", "_step_ending", "_wrap_reduction"},
-    "byzflow_lightning.ddp.failed_steps": {"_rank_status"},
+    "byzflow_lightning.ddp.failures.failed_steps": {"_rank_status"},
     "byzflow_lightning.reducer.faults.fault_log": {"_excuses", "_padded_rejections", "_padded_steps"},
     "byzflow_lightning.reducer.faults.reduction_monitor": {"_excuses"},
 }  # fmt: skip
@@ -160,7 +157,7 @@ def test_no_other_file_uses_a_private_name_of_a_library():
     ],
 )
 def test_a_private_name_is_found(code):
-    module = "byzflow.common.json_text"
+    module = "byzflow.common.text.json_text"
     assert find_foreign_names(read_sources() | {module: code}, [module])
 
 

@@ -10,18 +10,19 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.aggregation import kappa_search, loss_calls, participation
+from byzflow.aggregation import kappa_search, participation
+from byzflow.aggregation.arrays.model_arrays import find_counters, find_unnamed_statistics
+from byzflow.aggregation.arrays.state_dicts import Records, make_buffer_median
 from byzflow.aggregation.declared_sizes import assess_protection, check_sizes
-from byzflow.aggregation.model_arrays import find_counters, find_unnamed_statistics
 from byzflow.aggregation.participation import aggregate_round, compute_sample_f, resolve_aggregator
-from byzflow.aggregation.rank_checks import check_fsdp_aggregator
-from byzflow.aggregation.receiver import Receiver
 from byzflow.aggregation.receiver_log import ReceiverLog
-from byzflow.aggregation.running_statistics import RunningStatistics
+from byzflow.aggregation.round import loss_calls
+from byzflow.aggregation.round.receiver import Receiver
+from byzflow.aggregation.round.running_statistics import RunningStatistics
+from byzflow.aggregation.rules.rank_checks import check_fsdp_aggregator
+from byzflow.aggregation.rules.tolerance import Tolerance
 from byzflow.aggregation.sender_history import COLUMNS, SenderHistory
-from byzflow.aggregation.server_loss import LossCheck
-from byzflow.aggregation.state_dicts import Records, make_buffer_median
-from byzflow.aggregation.tolerance import Tolerance
+from byzflow.aggregation.validation.server_loss import LossCheck
 from byzflow.errors import ArgumentError, ExtraError, NonFiniteRows, NotEnoughSenders, RowsError, SpecError
 from byzflow.operators import Exclusion
 from byzflow.verdicts.hosts import RoundHost

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.common.flat_arrays import FlatArrays
+from byzflow.common.arrays.flat_arrays import FlatArrays
 from byzflow.engine import kernels
 from byzflow.engine.passes import compute_gram_diagonal, compute_inner_products, materialize_rows, reduce_columns
 from byzflow.engine.row_table import iter_row_tables

@@ -19,9 +19,9 @@ from click.testing import CliRunner
 from safetensors.torch import save_file
 
 from byzflow.cli import group
-from byzflow.common.fault_file import Fault, append_fault
-from byzflow.common.output_files import check_kind, prepare_audit_file, replace_file
-from byzflow.common.terminal import CleanStream
+from byzflow.common.files.fault_file import Fault, append_fault
+from byzflow.common.files.output_files import check_kind, prepare_audit_file, replace_file
+from byzflow.common.text.terminal import CleanStream
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.federation.round_report import RoundFile
 from byzflow.ledger import Ledger, check

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.aggregation.tolerance import Tolerance
+from byzflow.aggregation.rules.tolerance import Tolerance
 from byzflow.registry import plugins
 
 WITHOUT_SAFEGUARD = "vetted_mean(damp_drift=true, min_progress=0.5, stretch=true)"

@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from byzflow.aggregation.state import get_previous_path, read_state_file, save_state
-from byzflow.common.output_files import link_or_copy, replace_file
+from byzflow.common.files.output_files import link_or_copy, replace_file
 from byzflow.federation.round_report import RoundFile, RoundReport
-from byzflow.learning.model_file import save_model
+from byzflow.learning.model_files.model_file import save_model
 from byzflow.transport.keys import Keys
 
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from byzflow.aggregation.state import hash_tensors
-from byzflow.common.numerics import view_as_bytes
+from byzflow.common.arrays.numerics import view_as_bytes
 from byzflow.federation.processes.buffers import SharedBuffers
 from byzflow.graph.session import hash_content
 from byzflow.ledger import array_to_bytes

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.aggregation.server_loss import LossCheck
+from byzflow.aggregation.validation.server_loss import LossCheck
 from byzflow.benchmark.drawn.cases import NO_ATTACK
 from byzflow.benchmark.drawn.clients import prepare_clients
 from byzflow.benchmark.drawn.runner import run_cell

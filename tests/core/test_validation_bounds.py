@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from byzflow import ValidationLoss
-from byzflow.aggregation import validation_data
+from byzflow.aggregation.validation import data as validation_data
 from byzflow.errors import ArgumentError, DataError, ModelError, SpecError
 
 MODEL = nn.Linear(1, 12)

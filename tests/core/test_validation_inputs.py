@@ -10,7 +10,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from byzflow import ValidationLoss
-from byzflow.aggregation import validation_batches
+from byzflow.aggregation.validation import batches as validation_batches
 from byzflow.errors import ArgumentError, DataError, SpecError
 
 IMAGE, MASK, BOX = torch.randn(3, 40, 4, generator=torch.Generator().manual_seed(0))

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import byzflow
 from byzflow import ValidationLoss
-from byzflow.aggregation import validation_data
+from byzflow.aggregation.validation import data as validation_data
 from byzflow.errors import ByzflowError, ModelError
 
 HUB = Path(sys.prefix) / "hub"  # see tests/flower/hub.txt

@@ -15,8 +15,8 @@ from byzflow.federation import Federation, LearnerNode
 from byzflow.learning import load, make_model, partition
 from byzflow.learning.datasets import Split
 from byzflow.learning.learner import Learner
-from byzflow.learning.placement import move_batch
 from byzflow.learning.randomness import seed_global_rngs
+from byzflow.learning.steps.placement import move_batch
 from byzflow.learning.task import Task
 from tests.devices.cpu_comparison import GPU, LstmClassifier, assert_close, needs_simulation, refuse_float64
 from tests.second_device import DEVICE

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 import byzflow
 from byzflow.cli import group
-from byzflow.common.name_lists import join_versions
+from byzflow.common.text.name_lists import join_versions
 from byzflow.config.learners import Learners
 from byzflow.config.resolved import Resolved
 from byzflow.errors import ByzflowError

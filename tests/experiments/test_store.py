@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 from byzflow.actors.pool import ActorPool
 from byzflow.cli import group
-from byzflow.common import formats
+from byzflow.common.files import formats
 from byzflow.errors import DataError
 from byzflow.experiments import store, trainer
 from byzflow.experiments.plan import read_plan

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
+from byzflow.aggregation.monitor.suspects import ALL_SENDERS
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.aggregation.state import ByNode
-from byzflow.aggregation.suspects import ALL_SENDERS
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.peers.network.messages import Heard
 

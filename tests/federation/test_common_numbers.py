@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from byzflow import GossipPeer, make_verdict
-from byzflow.aggregation.common_numbers import compute_median_numbers
+from byzflow.aggregation.arrays.common_numbers import compute_median_numbers
 from byzflow.errors import ActorError, ModelError
 from byzflow.peers.loop_peer import LoopContract, LoopPeer
 from byzflow.peers.module_state import ModuleState

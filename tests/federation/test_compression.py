@@ -13,10 +13,9 @@ import torch
 from torch import nn
 
 from byzflow import GossipPeer, ValidationLoss, make_verdict
-from byzflow.common import mapped_arrays
-from byzflow.common.numerics import view_bits
+from byzflow.common.arrays.numerics import view_bits
 from byzflow.errors import FederationError, NotWritten, SpecError, WireError
-from byzflow.peers import compressing_peer
+from byzflow.peers import compressing_peer, mapped_arrays
 from byzflow.peers.compression import Change, Encoder, decode_change, is_change
 from byzflow.peers.module_state import State
 from byzflow.transport.keys import Keys

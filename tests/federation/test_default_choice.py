@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from flwr.serverapp.strategy import FedAvg
 
 import byzflow
-from byzflow.aggregation.choice import Group, choose_aggregator
+from byzflow.aggregation.rules.choice import Group, choose_aggregator
 from byzflow.aggregation.state import load_state
 from byzflow.cli import group
 from byzflow.config import config

@@ -5,7 +5,7 @@ import torch
 
 import byzflow
 from byzflow import Federation, LearnerNode
-from byzflow.aggregation.receiver import Receiver, RoundFacts
+from byzflow.aggregation.round.receiver import Receiver, RoundFacts
 from byzflow.federation import Checkpoint, Reports, Rounds
 from byzflow.ledger import check
 from byzflow.passes import PerRow

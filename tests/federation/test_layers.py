@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 import byzflow
 from byzflow import ledger
-from byzflow.aggregation.layers import join_layers, split_layers
+from byzflow.aggregation.arrays.layers import join_layers, split_layers
 from byzflow.aggregation.state import load_state
 from byzflow.errors import ByzflowError
 from byzflow.federation import AttackNode, Checkpoint, Clusters, Federation, LearnerNode, Reports, Rounds

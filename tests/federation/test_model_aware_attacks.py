@@ -5,7 +5,7 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from byzflow.aggregation.layers import join_layers
+from byzflow.aggregation.arrays.layers import join_layers
 from byzflow.aggregation.state import decode_state, encode_state
 from byzflow.errors import SpecError
 from byzflow.federation import AttackNode, Federation, LearnerNode

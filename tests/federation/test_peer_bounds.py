@@ -10,8 +10,9 @@ import torch
 from torch import nn
 
 from byzflow.actors.mailbox import Message
-from byzflow.aggregation import common_numbers, neighbour_monitor
-from byzflow.aggregation.neighbour_monitor import LAGS
+from byzflow.aggregation.arrays import common_numbers
+from byzflow.aggregation.monitor import neighbours as neighbour_monitor
+from byzflow.aggregation.monitor.neighbours import LAGS
 from byzflow.errors import FederationError, QuorumLost
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.operators import Exclusion

@@ -11,7 +11,7 @@ from byzflow import Federation, LearnerNode, make_verdict
 from byzflow.errors import InvalidRun
 from byzflow.federation.rounds.own_history import OwnHistory
 from byzflow.federation.rounds.schedule import Rounds
-from byzflow.learning.trainer_needs import _warn_once
+from byzflow.learning.steps.trainer_needs import _warn_once
 from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import judge_rounds
 from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes

@@ -20,7 +20,7 @@ from byzflow.config import key_table, schemas
 from byzflow.config.build import run_rounds
 from byzflow.config.config import load, parse_config
 from byzflow.federation.rounds import aggregation
-from byzflow.learning.model_file import save_model
+from byzflow.learning.model_files.model_file import save_model
 from byzflow.learning.trained_model import read_model_file
 from tests.tiers import weekly_except
 

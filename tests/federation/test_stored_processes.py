@@ -17,7 +17,7 @@ from byzflow.errors import FederationError
 from byzflow.federation.processes.process_roles import Server, Worker, make_process
 from byzflow.federation.round_report import RoundFile, open_round_files
 from byzflow.federation.runtime.model_slot import UNFINISHED
-from byzflow.learning.model_file import save_model
+from byzflow.learning.model_files.model_file import save_model
 from tests.federation.remote_runs import (
     free_port,
     make_deployment_from_settings,

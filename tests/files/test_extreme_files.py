@@ -4,7 +4,7 @@ import tracemalloc
 
 import pytest
 
-from byzflow.common import text_files
+from byzflow.common.files import text_files
 from byzflow.config import typed_file
 from byzflow.errors import SpecError
 

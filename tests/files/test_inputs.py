@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from byzflow.common.output_files import prepare_audit_file
+from byzflow.common.files.output_files import prepare_audit_file
 from byzflow.config import config, schemas
 from byzflow.config.build import make_plan
 from byzflow.config.config import Config

@@ -12,9 +12,9 @@ from byzflow.config import build
 from byzflow.config.build import resolve_config
 from byzflow.config.learners import Learners
 from byzflow.errors import SpecError
-from byzflow.learning.data_files import load_file
 from byzflow.learning.readers.dispatch import read_samples
 from byzflow.learning.samples import ReadOptions
+from byzflow.learning.splits.data_files import load_file
 from tests.sites.site_files import invoke_with_site_config, load_site_config, write_site_csv
 
 BY_FILE = "data.partition=column:file"

@@ -9,7 +9,7 @@ import networkx as nx
 import pytest
 
 from byzflow.errors import ByzflowError, DataError
-from byzflow.learning import data_files
+from byzflow.learning.splits import data_files
 from byzflow.topology.topology import topology
 
 PATIENTS_CSV = """age,weight,outcome

@@ -37,7 +37,7 @@ class FakeClock:
 def node_wait_clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
     """The clock of the wait for nodes, which thus takes no time."""
     clock = FakeClock()
-    monkeypatch.setattr("byzflow_flower.robust.waiting.time", clock)
+    monkeypatch.setattr("byzflow_flower.robust.waits.waiting.time", clock)
     return clock
 
 

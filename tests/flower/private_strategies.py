@@ -13,7 +13,7 @@ from flwr.serverapp import strategy as newer
 from flwr.serverapp.strategy import FedAvg
 
 from byzflow_flower import LocalGrid
-from byzflow_flower.robust import privacy
+from byzflow_flower.robust.wrapped import privacy
 from tests.flower.federation import make_reply, run_strategy, to_numpy, to_record
 
 PRIVATE_AGGREGATOR = "clipping(c=1.0) | mean"

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 from flwr.app import MetricRecord, RecordDict
 
-from byzflow_flower.robust.claims import protect_claims
-from byzflow_flower.robust.scores import Scores
-from byzflow_flower.robust.timeouts import TimeoutCounts
+from byzflow_flower.robust.replies.claims import protect_claims
+from byzflow_flower.robust.results.scores import Scores
+from byzflow_flower.robust.waits.timeouts import TimeoutCounts
 
 
 def make_claims(values, clients=0):

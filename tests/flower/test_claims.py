@@ -18,7 +18,7 @@ from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, 
 
 from byzflow.errors import FederationError
 from byzflow_flower import Robust
-from byzflow_flower.robust.claims import protect_claims
+from byzflow_flower.robust.replies.claims import protect_claims
 from tests.flower import comparison
 from tests.flower.comparison import StrategyAndClients, run_app
 from tests.flower.federation import (

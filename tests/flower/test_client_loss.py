@@ -17,7 +17,7 @@ from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, 
 import byzflow
 from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow_flower import ClientLoss, LocalGrid, Robust, legacy, mods
-from byzflow_flower.robust import waiting
+from byzflow_flower.robust.waits import waiting
 from tests.flower.federation import (
     begin_round,
     make_client,

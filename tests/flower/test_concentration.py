@@ -14,8 +14,8 @@ from flwr.serverapp.strategy import FedAvg
 from torch import Tensor, nn
 
 import byzflow
-from byzflow.aggregation.concentration import describe_concentration
-from byzflow.aggregation.update_warnings import ROUNDS_BETWEEN_CHECKS
+from byzflow.aggregation.monitor.concentration import describe_concentration
+from byzflow.aggregation.monitor.update_warnings import ROUNDS_BETWEEN_CHECKS
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.peers.network.messages import Heard
 from byzflow.rows import Rows

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from flwr.common import ndarrays_to_parameters
 
-from byzflow_flower.robust import first_model
+from byzflow_flower.robust.waits import first_model
 
 
 def choose_model(models):

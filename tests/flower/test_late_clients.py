@@ -12,7 +12,7 @@ from flwr.serverapp.strategy.strategy_utils import sample_nodes
 
 from byzflow.errors import FederationError, TooFewClients
 from byzflow_flower import AttackedGrid, LocalGrid, Robust, legacy
-from byzflow_flower.robust import waiting
+from byzflow_flower.robust.waits import waiting
 from tests.flower.federation import make_client, make_grid, make_reply, measure_target_distance, run_strategy
 from tests.flower.older_api import START, StubClientProxy
 from tests.flower.unreliable_grids import make_deployment_grid, make_variable_size_grid

@@ -8,7 +8,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from byzflow.errors import FederationError
 from byzflow_flower import LocalGrid, Robust
-from byzflow_flower.robust.participants import Participants
+from byzflow_flower.robust.nodes.participants import Participants
 from tests.flower.federation import make_client, make_grid, make_reply, measure_target_distance, run_strategy
 
 

@@ -10,7 +10,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 import byzflow
-from byzflow.aggregation.receiver import Receiver
+from byzflow.aggregation.round.receiver import Receiver
 from byzflow.federation import HonestNode
 from byzflow_flower import LocalGrid, Robust
 from tests.flower.federation import to_record

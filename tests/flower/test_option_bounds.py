@@ -14,14 +14,15 @@ from byzflow.checkpoints.history_file import MAX_HELD_ROUNDS, HistoryFile
 from byzflow.errors import ArgumentError, ByzflowError, CheckpointError, FederationError, SpecError, TooFewClients
 from byzflow.registry.spec import parse
 from byzflow_flower import ClientLoss, Robust, internals
-from byzflow_flower.robust import privacy, waiting
-from byzflow_flower.robust.grace import Grace
-from byzflow_flower.robust.participants import Participants
-from byzflow_flower.robust.privacy import ServerNoise
-from byzflow_flower.robust.round_settings import RoundSettings
+from byzflow_flower.robust.nodes.participants import Participants
+from byzflow_flower.robust.nodes.round_settings import RoundSettings
+from byzflow_flower.robust.nodes.sizes import NodeSizes, ReportedSizes, mention_unequal_sizes
 from byzflow_flower.robust.run_config import read_options
-from byzflow_flower.robust.sizes import NodeSizes, ReportedSizes, mention_unequal_sizes
-from byzflow_flower.robust.stored_metrics import StoredMetrics
+from byzflow_flower.robust.stored.stored_metrics import StoredMetrics
+from byzflow_flower.robust.waits import waiting
+from byzflow_flower.robust.waits.grace import Grace
+from byzflow_flower.robust.wrapped import privacy
+from byzflow_flower.robust.wrapped.privacy import ServerNoise
 from tests.flower.federation import make_grid, make_initial_model, run_strategy, to_record
 from tests.flower.private_strategies import PRIVATE_AGGREGATOR, wrap_with_dp_clipping
 

@@ -13,15 +13,16 @@ from byzflow.errors import FederationError, RowsError, SpecError
 from byzflow.registry.spec import parse
 from byzflow_flower import ClientLoss, Robust
 from byzflow_flower.arrays.sent_model import SentModel
-from byzflow_flower.robust import parts, stragglers
-from byzflow_flower.robust.differences import ReplyReader
-from byzflow_flower.robust.handover import Handover, StepFailed
-from byzflow_flower.robust.metric_functions import call_with_fallbacks
-from byzflow_flower.robust.participants import Participants
-from byzflow_flower.robust.replies import Reply, ReplyValidator
-from byzflow_flower.robust.scores import Scores
-from byzflow_flower.robust.server_model import ServerModel
-from byzflow_flower.robust.update_loss import choose_array_f
+from byzflow_flower.robust.nodes.participants import Participants
+from byzflow_flower.robust.replies import parts
+from byzflow_flower.robust.replies.differences import ReplyReader
+from byzflow_flower.robust.replies.server_model import ServerModel
+from byzflow_flower.robust.replies.update_loss import choose_array_f
+from byzflow_flower.robust.replies.validation import Reply, ReplyValidator
+from byzflow_flower.robust.results.handover import Handover, StepFailed
+from byzflow_flower.robust.results.scores import Scores
+from byzflow_flower.robust.waits import stragglers
+from byzflow_flower.robust.wrapped.metric_functions import call_with_fallbacks
 from tests.flower.federation import (
     make_client,
     make_client_with_metrics,

@@ -11,7 +11,7 @@ from flwr.serverapp.strategy import FedAvg
 import byzflow
 from byzflow.errors import ByzflowError, FederationError, SpecError
 from byzflow_flower import AttackedGrid, Robust
-from byzflow_flower.robust.round_settings import RoundSettings
+from byzflow_flower.robust.nodes.round_settings import RoundSettings
 from byzflow_flower.robust.strategy import get_run
 from tests.flower.federation import make_client, make_grid, make_reply, make_target_model, run_strategy
 

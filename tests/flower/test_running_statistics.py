@@ -9,8 +9,8 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from byzflow import RobustServer, parse
-from byzflow.aggregation.receiver import Receiver
-from byzflow.aggregation.running_statistics import RunningStatistics
+from byzflow.aggregation.round.receiver import Receiver
+from byzflow.aggregation.round.running_statistics import RunningStatistics
 from byzflow_flower import LocalGrid, Robust
 from tests.flower.federation import (
     make_client,

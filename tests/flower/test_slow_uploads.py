@@ -16,8 +16,8 @@ from flwr.serverapp.strategy import FedAvg
 from benchmarks.accuracy.clock_grid import ClockGrid
 from byzflow_flower import Robust
 from byzflow_flower.internals import create_empty_run, set_server_identity, stamp_message
-from byzflow_flower.robust import downloads
-from byzflow_flower.robust.stragglers import Stragglers
+from byzflow_flower.robust.waits import downloads
+from byzflow_flower.robust.waits.stragglers import Stragglers
 from examples.flower_deployment import deploy
 from tests.flower.timed_runs import TIMEOUT_S, count_updates, make_clock_grid, run_on_clock
 from tests.flower_home import CAN_FIND_PROCESSES, stop_processes_with_env

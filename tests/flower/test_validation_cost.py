@@ -9,7 +9,7 @@ import pytest
 import torch
 from flwr.serverapp.strategy import FedAvg
 
-from byzflow.aggregation import loss_calls
+from byzflow.aggregation.round import loss_calls
 from byzflow.errors import SpecError
 from byzflow_flower import ClientLoss, Robust
 from tests.flower.federation import make_grid, make_initial_model, measure_target_distance, run_strategy

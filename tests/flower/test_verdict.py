@@ -12,8 +12,8 @@ from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.serverapp.strategy import FedAvg, Strategy
 
 import byzflow
-from byzflow.aggregation.monitor_sample import sample_updates
-from byzflow.aggregation.suspects import choose_coordinates
+from byzflow.aggregation.monitor.sample import sample_updates
+from byzflow.aggregation.monitor.suspects import choose_coordinates
 from byzflow_flower import Robust, legacy
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.reputation import update_scores

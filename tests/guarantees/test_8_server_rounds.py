@@ -5,7 +5,7 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.aggregation.common_numbers import restore_equal
+from byzflow.aggregation.arrays.common_numbers import restore_equal
 from byzflow.operators import CoordinateWise
 from byzflow_aggregators.layerwise import Layerwise
 from tests.guarantees.hosts import run

@@ -17,7 +17,7 @@ from byzflow.config.learners import Learners
 from byzflow.config.resolved import Resolved
 from byzflow.errors import DataError, SpecError
 from byzflow.experiments.plan import read_plan
-from byzflow.learning.data_files import load_file
+from byzflow.learning.splits.data_files import load_file
 from tests.docs.pages import ROOT, find_code_blocks
 
 pa = pytest.importorskip("pyarrow")

@@ -16,7 +16,7 @@ from byzflow.common.metric_names import compute_metric_median
 from byzflow.errors import ByzflowError
 from byzflow.learning import make_model
 from byzflow.learning.learner import Learner
-from byzflow.learning.metrics import MAX_DETAILED_CLASSES, compute_metrics, evaluate, list_metric_names
+from byzflow.learning.steps.metrics import MAX_DETAILED_CLASSES, compute_metrics, evaluate, list_metric_names
 from byzflow.learning.task import Task, compute_balanced_weights, resolve_class_weights
 from byzflow.learning.together import LinearLayers
 

@@ -15,13 +15,13 @@ from torch import nn
 
 from byzflow.errors import DataError, ModelError, SpecError
 from byzflow.learning import datasets
-from byzflow.learning.layers import build_layers, describe_layers
 from byzflow.learning.learner import Learner
-from byzflow.learning.metrics import evaluate
+from byzflow.learning.model_files.layers import build_layers, describe_layers
 from byzflow.learning.models import make_model
 from byzflow.learning.optimizer import OptimizerStep
+from byzflow.learning.steps.metrics import evaluate
+from byzflow.learning.steps.training import can_draw_random_numbers
 from byzflow.learning.together import UnstackedGroup
-from byzflow.learning.training import can_draw_random_numbers
 from byzflow.learning.transforms import Augmentation, compute_moments, standardize
 
 MNIST_SHAPE, CIFAR_SHAPE = (1, 28, 28), (3, 32, 32)

@@ -7,7 +7,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from byzflow.aggregation.state import load_state
-from byzflow.common.partial_state import FROZEN_KEY
+from byzflow.common.arrays.partial_state import FROZEN_KEY
 from byzflow.errors import ModelError
 from byzflow.learning import load_model
 from tests.lightning.flower_clients import FedAvg, LocalGrid, Robust, client_app, collect_trained_arrays, send_arrays

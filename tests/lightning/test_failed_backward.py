@@ -8,9 +8,9 @@ import torch
 from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from byzflow_lightning.ddp.failed_backward import BackwardTracker, clear_error_frames
-from byzflow_lightning.ddp.loader_workers import WorkerWatch
-from byzflow_lightning.ddp.loaders import BatchSource
+from byzflow_lightning.ddp.failures.failed_backward import BackwardTracker, clear_error_frames
+from byzflow_lightning.ddp.loading.loader_workers import WorkerWatch
+from byzflow_lightning.ddp.loading.loaders import BatchSource
 from byzflow_lightning.reducer.exchange.collectives import Shards
 from byzflow_lightning.reducer.exchange.overlap import Overlap
 

@@ -17,7 +17,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, DistributedSampler
 
 from byzflow import AttackNode, LearnerNode
-from byzflow.common.state_tree import decode_state_tree, encode_state_tree
+from byzflow.common.arrays.state_tree import decode_state_tree, encode_state_tree
 from byzflow.errors import CheckpointError, FederationError, ModelError, SpecError
 from byzflow.federation import Checkpoint, Supervision
 from byzflow.learning.randomness import seed_global_rngs

@@ -10,7 +10,7 @@ from torchmetrics.classification import BinaryAUROC, BinaryConfusionMatrix
 
 from byzflow.errors import SpecError
 from byzflow_lightning import RobustDDP, RobustDDPStrategy
-from byzflow_lightning.ddp.metric_tensors import decode_state, encode_state, get_state
+from byzflow_lightning.ddp.scores.metric_tensors import decode_state, encode_state, get_state
 from tests.lightning.metric_scores import (
     BEST_EPOCH,
     EPOCHS,

@@ -7,7 +7,7 @@ from copy import deepcopy
 
 import pytest
 
-from byzflow.common.fault_file import RARE_SAMPLE, Fault
+from byzflow.common.files.fault_file import RARE_SAMPLE, Fault
 from byzflow.verdicts.ranks import judge_faults
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import RobustDDP

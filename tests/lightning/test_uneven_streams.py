@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from byzflow_lightning.ddp.stream_cursor import StreamCursor
+from byzflow_lightning.ddp.loading.stream_cursor import StreamCursor
 from tests.lightning.shared_ranks import call_on_ranks
 from tests.lightning.uneven_streams import LOADERS, read_batches
 

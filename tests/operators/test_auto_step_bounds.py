@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 import torch
 
+from byzflow.aggregation.arrays.coordinate_sample import choose_sample
 from byzflow.aggregation.bias_test import BIAS
-from byzflow.aggregation.coordinate_sample import choose_sample
-from byzflow.aggregation.exclusion import list_exclusions
+from byzflow.aggregation.memory.exclusion import list_exclusions
 from byzflow.aggregation.sender_history import COLUMNS, FAULTY_STEPS, HISTORY, update_exclusions
 from byzflow.aggregation.state import index_state_by_node
 from byzflow.errors import ExtraError

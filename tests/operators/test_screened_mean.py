@@ -5,8 +5,8 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.aggregation.coordinate_sample import choose_sample
-from byzflow.aggregation.exclusion import list_exclusions
+from byzflow.aggregation.arrays.coordinate_sample import choose_sample
+from byzflow.aggregation.memory.exclusion import list_exclusions
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.engine import kernels
 from byzflow.errors import ExtraError, RowsError

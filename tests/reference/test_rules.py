@@ -184,7 +184,7 @@ def test_each_sampled_round_equals_the_reference(training, sample):
 def test_a_threshold_that_changes_by_a_quarter_is_noticed(rule, name, value, factor, monkeypatch):
     changed = round(factor * value) if isinstance(value, int) else factor * value
     for path, module in list(sys.modules.items()):
-        is_of_rule = path.startswith(("byzflow_aggregators.", "byzflow.aggregation.coordinate_sample"))
+        is_of_rule = path.startswith(("byzflow_aggregators.", "byzflow.aggregation.arrays.coordinate_sample"))
         if is_of_rule and vars(module).get(name) == value:
             monkeypatch.setattr(module, name, changed)
     if name == "MAX_MEASURED":  # it is also a default argument

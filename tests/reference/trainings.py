@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 import byzflow
-from byzflow.aggregation.exclusion import report_server_loss
+from byzflow.aggregation.memory.exclusion import report_server_loss
 from tests.reference.vetted import VettedMeanReference
 
 CLASSES = 4

@@ -19,7 +19,7 @@ from safetensors.torch import save_file
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.state import ByNode
 from byzflow.cli import group
-from byzflow.common import formats
+from byzflow.common.files import formats
 from byzflow.config.description_file import format_description, load_description
 from byzflow.errors import DataError, ModelError, NewerFormat
 from byzflow.experiments.run_page import render_run_page

@@ -21,8 +21,8 @@ from byzflow.errors import SpecError
 from byzflow.federation.federation import has_converged
 from byzflow.federation.processes.process_roles import make_process
 from byzflow.learning import load_model
-from byzflow.learning.data_files import _split_train_test
 from byzflow.learning.linear_solver import CONVERGED, LinearSolver
+from byzflow.learning.splits.data_files import _split_train_test
 from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
 from tests.sites.linear_runs import LABEL_GENERATORS, draw_rows_per_site, invoke_run, write_table_and_config
 from tests.tiers import weekly_case
@@ -188,7 +188,7 @@ def test_a_site_that_swaps_two_of_three_classes_is_reported(tmp_path, oddity, re
 
 
 def test_a_sweep_spends_no_round_on_standard_errors(tmp_path, monkeypatch):
-    monkeypatch.setattr("byzflow.learning.linear_rounds.start_plain_probes", None)
+    monkeypatch.setattr("byzflow.learning.linear.linear_rounds.start_plain_probes", None)
     write_table_and_config(
         tmp_path,
         "regression",

@@ -90,7 +90,7 @@ def test_the_stored_description_gives_the_same_split(tmp_path, spell, people):
 def test_each_process_holds_out_the_same_of_many_people(tmp_path):
     file = write_site_csv(tmp_path / "a.csv", 2200, patient_id=lambda row: f"P{row // 2}")
     program = f"""
-from byzflow.learning.data_files import load_file
+from byzflow.learning.splits.data_files import load_file
 from byzflow.learning.samples import ReadOptions
 print(load_file({str(file)!r}, label="outcome", options=ReadOptions(person="patient_id")).test_x.tolist())
 """

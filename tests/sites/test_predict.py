@@ -23,7 +23,7 @@ from byzflow.config import config, learners
 from byzflow.config.build import make_plan
 from byzflow.errors import ByzflowError, DataError, ModelError
 from byzflow.learning import load_model
-from byzflow.learning.layers import ARGUMENTS, build_layers, describe_layers
+from byzflow.learning.model_files.layers import ARGUMENTS, build_layers, describe_layers
 from byzflow.learning.own_layers import ChannelsLast, PaddedShortcut, Residual
 from byzflow.learning.trained_model import read_model_file
 from tests.sites.site_runs import SITES_FOLDER, SiteRun

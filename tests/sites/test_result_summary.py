@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from byzflow.federation.result_text import format_metrics
-from byzflow.learning.coefficients import format_coefficients
+from byzflow.learning.linear.coefficients import format_coefficients
 from byzflow.learning.trained_model import read_model_file
 from tests.sites.linear_runs import invoke_run, write_table_and_config
 

@@ -18,14 +18,15 @@ from byzflow.experiments.identity import (
     resolve_id_settings,
 )
 from byzflow.federation.rounds.aggregation import SOLVER_STATE
-from byzflow.learning import load_model, robust_fit
-from byzflow.learning.coefficient_marks import mark_lines
-from byzflow.learning.coefficients import compute_coefficients, format_coefficients
+from byzflow.learning import load_model
 from byzflow.learning.description.schema import Description, Input, Label
-from byzflow.learning.linear_rounds import MISSING_LEVELS, take_server_step
+from byzflow.learning.linear import robust_fit
+from byzflow.learning.linear.coefficient_marks import mark_lines
+from byzflow.learning.linear.coefficients import compute_coefficients, format_coefficients
+from byzflow.learning.linear.linear_rounds import MISSING_LEVELS, take_server_step
+from byzflow.learning.linear.missing_levels import name_missing_levels
+from byzflow.learning.linear.robust_fit import SHORT_STEP_ROUNDS, read_fit
 from byzflow.learning.linear_solver import CONVERGED, LinearSolver
-from byzflow.learning.missing_levels import name_missing_levels
-from byzflow.learning.robust_fit import SHORT_STEP_ROUNDS, read_fit
 from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
 from tests.sites.linear_runs import invoke_run
 

@@ -15,7 +15,7 @@ pytest.importorskip("lightning")
 from lightning.pytorch import Trainer
 
 import byzflow.upgrade
-from byzflow.common import formats
+from byzflow.common.files import formats
 from byzflow.errors import NewerFormat
 from byzflow_lightning import RobustDDP, VirtualWorkers
 from tests.data.inputs.saved_callbacks.write import Module, make_loader

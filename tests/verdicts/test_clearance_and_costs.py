@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import byzflow
-from byzflow.aggregation.suspects import judge_updates, list_suspects
+from byzflow.aggregation.monitor.suspects import judge_updates, list_suspects
 from byzflow.operators import Exclusion, Source, make_exclusion
 from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import judge_rounds

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 import byzflow
 from byzflow.cli import group, watch
-from byzflow.common.console import Console
+from byzflow.common.text.console import Console
 from byzflow.errors import NewerFormat
 from byzflow.verdicts.files import RunFile
 from tests.released.releases import FOLDER as RELEASED

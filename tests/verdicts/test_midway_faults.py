@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from byzflow.aggregation.suspects import judge_updates, list_suspects
+from byzflow.aggregation.monitor.suspects import judge_updates, list_suspects
 from byzflow.operators import Exclusion
 from byzflow.verdicts.evidence import SENTENCES, Source
 

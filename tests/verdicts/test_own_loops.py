@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.aggregation.suspects import judge_updates, list_suspects
+from byzflow.aggregation.monitor.suspects import judge_updates, list_suspects
 from byzflow.operators import Source, make_exclusion
 from byzflow.testing import check_operator
 from byzflow.verdicts.rounds import Round, apply_latest_names

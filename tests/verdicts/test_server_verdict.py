@@ -10,7 +10,8 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.aggregation import absent_senders, state
+from byzflow.aggregation import state
+from byzflow.aggregation.memory import absent_senders
 from byzflow.operators import LossReport, Source, make_exclusion, param
 from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import judge_rounds

@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from byzflow.common.terminal import quote_argument
+from byzflow.common.text.terminal import quote_argument
 from byzflow.verdicts.rounds import FLOWER, Round
 from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow.verdicts.verdict import judge_rounds

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from byzflow.aggregation.suspects import choose_coordinates, judge_updates, list_suspects
+from byzflow.aggregation.monitor.suspects import choose_coordinates, judge_updates, list_suspects
 
 N, D = 7, 300
 COMMON_UPDATE = np.random.default_rng(0).normal(size=D)

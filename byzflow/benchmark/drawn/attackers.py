@@ -9,9 +9,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from byzflow.aggregation.arrays.coordinate_sample import choose_sample
+from byzflow.aggregation.arrays.layers import join_layers
 from byzflow.aggregation.attack_extras import AttackInputs, advance_attack_state, build_attack_extras
-from byzflow.aggregation.coordinate_sample import choose_sample
-from byzflow.aggregation.layers import join_layers
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.benchmark.drawn.cases import (
     FULL_REVERSAL,

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from byzflow.aggregation.arrays.layers import join_layers, split_layers
 from byzflow.aggregation.attack_extras import AttackInputs, advance_attack_state, build_attack_extras
-from byzflow.aggregation.layers import join_layers, split_layers
 from byzflow.benchmark.drawn.cases import BELOW_GAIN, COVERT_PUSHES, FULL_REVERSAL, ONE_ANSWER, is_catalogue_attack
 from byzflow.benchmark.drawn.clients import Clients
 from byzflow.poisoning import LocalAttack

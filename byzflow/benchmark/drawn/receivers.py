@@ -10,10 +10,10 @@ from typing import Any
 
 from torch import Tensor
 
-from byzflow.aggregation.layers import join_layers, split_extras, split_layers
+from byzflow.aggregation.arrays.layers import join_layers, split_extras, split_layers
 from byzflow.aggregation.participation import Neutral
-from byzflow.aggregation.server_loss import SERVER_LOSS
 from byzflow.aggregation.state import ByNode
+from byzflow.aggregation.validation.server_loss import SERVER_LOSS
 from byzflow.benchmark.drawn.clients import Clients
 from byzflow.benchmark.drawn.data import Samples
 from byzflow.errors import FederationError

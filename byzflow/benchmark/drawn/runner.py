@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from byzflow.aggregation.participation import count_largest_minority
-from byzflow.aggregation.server_loss import SERVER_LOSS
+from byzflow.aggregation.validation.server_loss import SERVER_LOSS
 from byzflow.benchmark.drawn.attackers import Attacker
 from byzflow.benchmark.drawn.cases import BEYOND_F, MIDWAY, NO_ATTACK, ORACLE
 from byzflow.benchmark.drawn.clients import prepare_clients

@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import Tensor
 
-from byzflow.aggregation.exclusion import can_exclude
+from byzflow.aggregation.memory.exclusion import can_exclude
 from byzflow.engine.declared_state import Exclusion, get_sender_state
 from byzflow.federation.processes.node_process import CatchUpContext
 from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome

@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from byzflow.common.module_arrays import get_saved_buffers
-from byzflow.common.numerics import view_as_bytes
+from byzflow.common.arrays.module_arrays import get_saved_buffers
+from byzflow.common.arrays.numerics import view_as_bytes
 from byzflow.peers.catch_up import compute_median_buffer
 from byzflow.peers.network.description_frames import check_bytes
 from byzflow.peers.network.messages import NodeId

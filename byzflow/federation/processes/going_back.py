@@ -8,10 +8,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from byzflow.aggregation import suspects
+from byzflow.aggregation.monitor import suspects
 from byzflow.checkpoints.run_folder import find_free_name, make_notes
-from byzflow.common.name_lists import node_sort_key
-from byzflow.common.output_files import copy_mode, replace_file
+from byzflow.common.files.output_files import copy_mode, replace_file
+from byzflow.common.text.name_lists import node_sort_key
 from byzflow.errors import NotWritten
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.round_report import RoundReport

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from byzflow.actors.mailbox import Message
 from byzflow.aggregation import state as memory
-from byzflow.aggregation.server_loss import check_server_loss
+from byzflow.aggregation.validation.server_loss import check_server_loss
 from byzflow.common.metric_names import format_recalls, select_trimmed
 from byzflow.errors import CheckpointError, CutShort, FederationError
 from byzflow.federation.processes.async_peer import AsyncPeer
@@ -38,7 +38,7 @@ from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime.saved_run import describe_checkpoint
 from byzflow.federation.setup import make_aggregator
 from byzflow.federation.site_metrics import SAMPLES, SiteInbox
-from byzflow.learning.model_file import list_buffers
+from byzflow.learning.model_files.model_file import list_buffers
 from byzflow.peers.network import protocol
 from byzflow.peers.network.local import MAX_ROUNDS_AHEAD
 from byzflow.peers.network.messages import SERVER, NodeId

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Size, Tensor, nn
 
-from byzflow.common.module_arrays import get_saved_buffers
+from byzflow.common.arrays.module_arrays import get_saved_buffers
 from byzflow.errors import FederationError, ModelError, NonFiniteRows
 from byzflow.federation.processes.buffers import PREFIX
 from byzflow.learning.datasets import Split
-from byzflow.learning.metrics import evaluate
-from byzflow.learning.model_file import copy_state_dict
+from byzflow.learning.model_files.model_file import copy_state_dict
 from byzflow.learning.model_vector import ModelVector, check_finite
 from byzflow.learning.optimizer import OptimizerStep, count_velocity_numbers
+from byzflow.learning.steps.metrics import evaluate
 from byzflow.learning.task import CLASSIFICATION, Task
 
 if TYPE_CHECKING:

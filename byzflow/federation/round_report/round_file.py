@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
-from byzflow.common import formats
-from byzflow.common.output_files import check_kind, copy_mode, cut_file
+from byzflow.common.files import formats
+from byzflow.common.files.output_files import check_kind, copy_mode, cut_file
 from byzflow.errors import SpecError
 from byzflow.federation.round_report.record import RoundReport
 from byzflow.peers.links import TRAFFIC

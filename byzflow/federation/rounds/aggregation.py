@@ -11,16 +11,16 @@ from typing import Any, final
 from torch import Tensor
 
 from byzflow.actors.subtask import Pool, SubTask
-from byzflow.aggregation.layers import Layers, join_layers, needs_layers
-from byzflow.aggregation.neighbour_monitor import LagVote
+from byzflow.aggregation.arrays.layers import Layers, join_layers, needs_layers
+from byzflow.aggregation.monitor.neighbours import LagVote
 from byzflow.aggregation.participation import Neutral, aggregate_round
-from byzflow.aggregation.receiver import Receiver, RoundFacts, Step
+from byzflow.aggregation.round.receiver import Receiver, RoundFacts, Step
 from byzflow.errors import NotEnoughSenders, RowsError, SpecError
 from byzflow.federation.attack_inputs import Target
 from byzflow.learning.description.schema import Description
-from byzflow.learning.linear_rounds import take_server_step
+from byzflow.learning.linear.linear_rounds import take_server_step
+from byzflow.learning.linear.robust_fit import FIT
 from byzflow.learning.linear_solver import CONVERGED, LinearSolver
-from byzflow.learning.robust_fit import FIT
 from byzflow.operators import Operator
 from byzflow.peers.network.messages import SERVER, Heard, NodeId
 from byzflow.peers.vector_aggregator import OwnRow, PerNode, VectorUpdates, is_valid_vector

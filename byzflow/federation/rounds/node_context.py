@@ -12,7 +12,7 @@ from torch import Tensor
 
 from byzflow.actors.mailbox import Message
 from byzflow.actors.subtask import Pool
-from byzflow.aggregation.layers import count_coordinates, split_layers
+from byzflow.aggregation.arrays.layers import count_coordinates, split_layers
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.errors import FederationError, Stopped, WorkerDied, format_error
 from byzflow.federation.rounds.adversary import DERIVED_FROM, AdversaryView, Attacker, Audience, Audiences, Observation

@@ -7,7 +7,7 @@ from collections import deque
 import torch
 from torch import Tensor
 
-from byzflow.aggregation.suspects import choose_coordinates
+from byzflow.aggregation.monitor.suspects import choose_coordinates
 
 MAX_KEPT_MODELS = 100
 MIN_DELAY_ROUNDS = 2  # peers of one speed are up to a round apart

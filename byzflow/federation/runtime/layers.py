@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from byzflow.aggregation.layers import Layers, needs_layers
+from byzflow.aggregation.arrays.layers import Layers, needs_layers
 from byzflow.federation.clusters import Grouping
 from byzflow.federation.rounds.node_context import call_node, has_method
 from byzflow.federation.runtime.lifecycle import RunState

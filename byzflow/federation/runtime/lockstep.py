@@ -12,8 +12,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
-from byzflow.aggregation.layers import needs_layers
-from byzflow.common.name_lists import node_sort_key
+from byzflow.aggregation.arrays.layers import needs_layers
+from byzflow.common.text.name_lists import node_sort_key
 from byzflow.engine.stack import is_screened_stackable
 from byzflow.engine.walk import has_state
 from byzflow.errors import FederationError, QuorumLost, format_error

@@ -15,8 +15,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.aggregation.exclusion import can_exclude
-from byzflow.aggregation.neighbour_monitor import LagVote
+from byzflow.aggregation.memory.exclusion import can_exclude
+from byzflow.aggregation.monitor.neighbours import LagVote
 from byzflow.aggregation.participation import count_neutral_votes
 from byzflow.engine.declared_state import Declaration, get_declared_state, get_sender_state
 from byzflow.engine.stack import StackResult, Vectors, is_screened_stackable, run_screened_stack, run_stack

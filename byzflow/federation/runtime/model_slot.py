@@ -10,9 +10,9 @@ from pathlib import Path
 from torch import Tensor
 
 from byzflow.aggregation.state import hash_tensors
-from byzflow.common.output_files import check_kind, keep_earlier_result
+from byzflow.common.files.output_files import check_kind, keep_earlier_result
 from byzflow.errors import ModelError, NewerFormat, NotWritten
-from byzflow.learning.model_file import save_model
+from byzflow.learning.model_files.model_file import save_model
 from byzflow.learning.trained_model import read_model_file
 
 UNFINISHED = "unfinished"

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 from torch import Tensor
 
-from byzflow.aggregation.model_arrays import find_statistics
+from byzflow.aggregation.arrays.model_arrays import find_statistics
 from byzflow.checkpoints.run_folder import WarnOnce
 from byzflow.common.metric_names import ROBUST, compute_sort_key, select_trimmed
 from byzflow.errors import InvalidRun, ModelError
@@ -21,9 +21,9 @@ from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.checkpoint import Checkpoint
 from byzflow.federation.runtime.model_slot import ModelSlot
 from byzflow.federation.site_metrics import MAX_VALUE, compute_robust_gain, summarize_sites
+from byzflow.learning.linear.robust_fit import RobustFit, read_fit
 from byzflow.learning.linear_solver import State
-from byzflow.learning.model_file import format_load_hint
-from byzflow.learning.robust_fit import RobustFit, read_fit
+from byzflow.learning.model_files.model_file import format_load_hint
 from byzflow.learning.trained_model import DESCRIPTION, read_model_file
 from byzflow.peers.network.messages import NodeId
 

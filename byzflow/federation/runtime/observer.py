@@ -9,11 +9,11 @@ from dataclasses import replace
 from logging import getLogger
 from typing import Any
 
-from byzflow.aggregation.choice import count_fifth
 from byzflow.aggregation.participation import LogBackoff, find_common_rejection
 from byzflow.aggregation.reported_scores import summarize_scores
+from byzflow.aggregation.rules.choice import count_fifth
 from byzflow.common.metric_names import ROBUST, compute_metric_median
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.errors import FederationError, InvalidRun
 from byzflow.federation.clusters import Grouping
 from byzflow.federation.round_report import RoundReport, has_failed_with_all_vectors, is_divergence

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from byzflow.federation.round_report import RoundReport
+from byzflow.learning.linear.robust_fit import PROBE, SCALE, read_fit
 from byzflow.learning.linear_solver import State
-from byzflow.learning.robust_fit import PROBE, SCALE, read_fit
 
 
 class ProbeRounds:

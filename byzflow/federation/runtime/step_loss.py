@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from byzflow.aggregation.server_loss import check_server_loss
+from byzflow.aggregation.validation.server_loss import check_server_loss
 from byzflow.aggregation.validation_loss import ValidationLoss
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.nodes import LearnerNode

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 
 from torch import Tensor
 
-from byzflow.aggregation.model_arrays import find_statistics
+from byzflow.aggregation.arrays.model_arrays import find_statistics
 from byzflow.errors import FederationError
 from byzflow.federation.rounds.node_context import has_method
 from byzflow.federation.runtime.lifecycle import RunState

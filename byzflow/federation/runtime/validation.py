@@ -7,7 +7,7 @@ from typing import Any
 
 from byzflow.aggregation.declared_sizes import check_sizes, describe_protection
 from byzflow.aggregation.participation import count_required_participants
-from byzflow.aggregation.trusted_nodes import check_trusted
+from byzflow.aggregation.rules.trusted_nodes import check_trusted
 from byzflow.errors import FederationError, NotEnoughSenders, SpecError, suggest_names
 from byzflow.federation.nodes import AttackNode, HonestNode, LearnerNode
 from byzflow.federation.rounds.node_context import STEPS, has_method

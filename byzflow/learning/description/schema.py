@@ -17,7 +17,7 @@ from typing import Annotated, Self
 import msgspec
 from msgspec import Meta
 
-from byzflow.common import formats
+from byzflow.common.files import formats
 from byzflow.errors import DataError, format_error
 from byzflow.learning.readers import cells
 from byzflow.learning.readers.columns import format_reason

@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from byzflow.common import text_files
+from byzflow.common.files import text_files
 from byzflow.errors import DataError, format_error
 from byzflow.learning.readers.file_sets import TEST, TRAIN, parse_set_name
 from byzflow.learning.samples import Column, Numbers, ReadOptions, Samples, Words

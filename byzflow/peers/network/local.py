@@ -11,7 +11,7 @@ from logging import getLogger
 from typing import TYPE_CHECKING, Any
 
 from byzflow.actors.mailbox import Mailbox, Message
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.errors import FederationError, MailboxFull, NotANeighbour, QuorumLost
 from byzflow.peers.network.deadlines import MissedDeadlines
 from byzflow.peers.network.messages import SUPERVISOR, Heard, NodeId

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from byzflow.common import text_files
+from byzflow.common.files import text_files
 from byzflow.errors import DataError, SpecError, format_error
 from byzflow.learning.datasets import Split
 from byzflow.learning.samples import MAX_CLASSES

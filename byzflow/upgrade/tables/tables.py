@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from byzflow.common import text_files
+from byzflow.common.files import text_files
 from byzflow.errors import DataError, format_error, suggest_names
 from byzflow.upgrade.tables.image_folders import decode_images
 from byzflow.upgrade.tables.samples import Head, Samples

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from byzflow.common import numerics
+from byzflow.common.arrays import numerics
 from byzflow.rows import view_as_tensor
 
 

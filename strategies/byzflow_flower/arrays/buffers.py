@@ -9,11 +9,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 import byzflow
-from byzflow.common.numerics import select_lower_median
+from byzflow.common.arrays.numerics import select_lower_median
 from byzflow_flower.arrays.sent_model import Arrays, SentModel
 
 CLIPPED_MEAN = "clipped mean"
-"""The rule of `byzflow.aggregation.running_statistics`, with the median for all other buffers."""
+"""The rule of `byzflow.aggregation.round.running_statistics`, with the median for all other buffers."""
 
 
 class HasArrays(Protocol):

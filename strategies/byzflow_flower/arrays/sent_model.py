@@ -17,10 +17,10 @@ import numpy as np
 from flwr.app import Array, ArrayRecord
 from numpy.typing import NDArray
 
-from byzflow.aggregation.common_numbers import Restore
-from byzflow.aggregation.model_arrays import STATISTICS, find_counters, find_unnamed_statistics
-from byzflow.common.flat_arrays import FlatArrays
-from byzflow.common.name_lists import join_names
+from byzflow.aggregation.arrays.common_numbers import Restore
+from byzflow.aggregation.arrays.model_arrays import STATISTICS, find_counters, find_unnamed_statistics
+from byzflow.common.arrays.flat_arrays import FlatArrays
+from byzflow.common.text.name_lists import join_names
 from byzflow.errors import ModelError
 from byzflow.rows import Rows, Shifted
 from byzflow_flower.arrays.arithmetic import add_arrays, count_non_finite, subtract_arrays

@@ -12,7 +12,7 @@ from typing import ClassVar
 
 from flwr.app import Array, ArrayRecord
 
-from byzflow.aggregation.model_arrays import find_tied_arrays
+from byzflow.aggregation.arrays.model_arrays import find_tied_arrays
 from byzflow.common.attributes import StoredPart
 from byzflow.errors import ArgumentError, SpecError, suggest_names
 

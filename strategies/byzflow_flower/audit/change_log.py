@@ -9,7 +9,7 @@ from logging import INFO, WARNING, getLogger
 from typing import Any
 
 from byzflow.aggregation.participation import LogBackoff
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow.records.reader import Runs
 from byzflow.verdicts import costs

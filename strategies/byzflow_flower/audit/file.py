@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from byzflow.common.output_files import append_bytes, cut_file
+from byzflow.common.files.output_files import append_bytes, cut_file
 from byzflow.records.round_audit import RoundAudit, list_participants
 from byzflow.records.tables import Line, shorten_line
 

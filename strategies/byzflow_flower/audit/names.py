@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from numbers import Integral
 from typing import Any
 
-from byzflow.common.name_lists import NODE_IN_TEXT
-from byzflow.common.name_lists import insert_names as insert_names
+from byzflow.common.text.name_lists import NODE_IN_TEXT
+from byzflow.common.text.name_lists import insert_names as insert_names
 from byzflow.errors import ArgumentError, SpecError
 
 MAX_NAME_CHARS = 60

@@ -8,7 +8,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from byzflow.common.output_files import replace_file
+from byzflow.common.files.output_files import replace_file
 from byzflow.errors import ByzflowError
 from byzflow.verdicts.verdict import SUSPECT
 from byzflow_flower.audit.round_audit import RoundAudit

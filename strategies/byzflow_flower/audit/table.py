@@ -140,7 +140,7 @@ def print_audit(rounds: Sequence[RoundAudit], nodes: Sequence[NodeAudit], runs: 
     from rich.table import Table
     from rich.text import Text
 
-    from byzflow.common.console import Console
+    from byzflow.common.text.console import Console
 
     console = Console()
     title = f"{len(rounds)} rounds, {len(nodes)} nodes, {rounds[-1].operator}"

@@ -16,7 +16,7 @@ import msgspec
 
 import byzflow
 from byzflow.common.attributes import StoredPart
-from byzflow.common.output_files import prepare_audit_file
+from byzflow.common.files.output_files import prepare_audit_file
 from byzflow.errors import ByzflowError, sanitize_line
 from byzflow.records.reader import RecordFile, Runs
 from byzflow.records.round_audit import list_participants

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import click
 
-from byzflow.common.terminal import quote_argument
+from byzflow.common.text.terminal import quote_argument
 from byzflow.errors import ByzflowError
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 
 from byzflow.cli.stdout import json_option
-from byzflow.common.terminal import quote_argument
+from byzflow.common.text.terminal import quote_argument
 from byzflow.errors import ByzflowError
 
 

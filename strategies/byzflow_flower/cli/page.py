@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from byzflow.common.output_files import replace_file
+from byzflow.common.files.output_files import replace_file
 from byzflow.errors import ByzflowError
 from byzflow.experiments.page import render_repeat_section, render_sweep_page
 from byzflow.experiments.report import Cell, Mean, Style, Table

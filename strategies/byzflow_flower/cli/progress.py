@@ -9,7 +9,7 @@ from rich.console import Group
 from rich.live import Live
 from rich.text import Text
 
-from byzflow.common.console import Console
+from byzflow.common.text.console import Console
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
 from byzflow_flower.cli.table import build_result_table, format_result
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from byzflow.cli.stdout import print_result
-from byzflow.common.output_files import check_kind
+from byzflow.common.files.output_files import check_kind
 from byzflow.errors import ByzflowError
 from byzflow_flower.cli.page import get_page_path, save_page
 from byzflow_flower.cli.progress import Progress

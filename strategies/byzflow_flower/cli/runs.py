@@ -17,7 +17,7 @@ import torch
 from byzflow.actors.isolated import configure_isolated_workers
 from byzflow.actors.pool import ActorPoolConfig
 from byzflow.aggregation.participation import count_largest_minority
-from byzflow.aggregation.tolerance import Tolerance
+from byzflow.aggregation.rules.tolerance import Tolerance
 from byzflow.common.system import count_processors
 from byzflow.errors import SpecError
 from byzflow.registry.auto import names_auto

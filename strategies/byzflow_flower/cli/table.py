@@ -11,7 +11,7 @@ from rich.box import SIMPLE_HEAD
 from rich.table import Table
 from rich.text import Text
 
-from byzflow.common.console import Console
+from byzflow.common.text.console import Console
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
 from byzflow_flower.cli.verdict import (
     describe_default,

@@ -14,8 +14,8 @@ from flwr.serverapp.strategy import Strategy
 from byzflow_flower import legacy
 from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.robust.client_loss import ClientLoss
-from byzflow_flower.robust.privacy import find_privacy_wrappers
 from byzflow_flower.robust.strategy import Robust, get_server_loss
+from byzflow_flower.robust.wrapped.privacy import find_privacy_wrappers
 
 VALIDATION_LOSS = "ValidationLoss(model, validation_loader, criterion)"
 IMPORT = re.compile(rb"^[ \t]*(?:from|import) +(\w+)", re.MULTILINE)

@@ -31,7 +31,7 @@ from flwr.serverapp.strategy import Result
 from byzflow.actors.pool import ActorPoolConfig
 from byzflow.aggregation.participation import count_required_participants, resolve_aggregator
 from byzflow.errors import ByzflowError, SpecError, format_error, suggest_names
-from byzflow.learning.job_attack import check_app_can_poison
+from byzflow.learning.attacks.job_attack import check_app_can_poison
 from byzflow.registry.plugins import AUTO
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.audit.round_audit import RoundAudit
@@ -43,7 +43,7 @@ from byzflow_flower.cli.try_run import OwnLoop, TrialRun
 from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.grids.attacked import AttackedGrid, NobodyAttacked, check_attack_happened
 from byzflow_flower.mods.poisoning import BACKDOOR, POISON_REQUESTS_READ
-from byzflow_flower.robust.scores import ROBUST_PREFIX
+from byzflow_flower.robust.results.scores import ROBUST_PREFIX
 
 CREATE_APP = "`byzflow new flower-app my-app` creates one"
 MAX_COPIED_BYTES = 500 * 2**20

@@ -10,7 +10,7 @@ from typing import Any
 from flwr.app import ArrayRecord, ConfigRecord, Message
 
 from byzflow.aggregation.participation import resolve_aggregator
-from byzflow.aggregation.server_loss import Loss
+from byzflow.aggregation.validation.server_loss import Loss
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.errors import SpecError
 from byzflow.registry.auto import names_auto
@@ -18,7 +18,7 @@ from byzflow.registry.plugins import AUTO
 from byzflow_flower.cli.runs import Plan
 from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.robust.client_loss import ClientLoss, Validators, draft_evaluation
-from byzflow_flower.robust.start_call import StartCall
+from byzflow_flower.robust.wrapped.start_call import StartCall
 
 WITHOUT_VALIDATION = "auto had no validation data, so a careful attacker can do more harm than its column shows."
 NUM_VALIDATORS = 2

@@ -16,7 +16,7 @@ from flwr.clientapp import ClientApp
 from flwr.server import Server
 from flwr.serverapp.strategy import Result, Strategy
 
-from byzflow.aggregation.tolerance import Tolerance
+from byzflow.aggregation.rules.tolerance import Tolerance
 from byzflow.errors import ByzflowError, NoPrivacy, SpecError
 from byzflow.operators import Operator
 from byzflow.registry.plugins import AUTO
@@ -32,10 +32,10 @@ from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.grids.attacked import AttackedGrid
 from byzflow_flower.grids.local import LocalGrid
 from byzflow_flower.mods.who import is_training
-from byzflow_flower.robust import privacy
-from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.strategy import Robust, get_run, get_server_loss
-from byzflow_flower.robust.wrapping import find_innermost
+from byzflow_flower.robust.wrapped import privacy
+from byzflow_flower.robust.wrapped.start_call import StartCall
+from byzflow_flower.robust.wrapped.wrapping import find_innermost
 
 PLAIN = "unprotected"  # the app without `Robust`, also where it has one
 START_CALL = re.compile(rb"\.start\(\s*[^\s)]")

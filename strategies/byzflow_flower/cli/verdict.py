@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.registry.plugins import AUTO
 from byzflow.verdicts.conversion import convert_run
 from byzflow.verdicts.rounds import MAX_NAMES, name_node

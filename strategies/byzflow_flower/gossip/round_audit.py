@@ -20,8 +20,8 @@ from byzflow_flower.arrays.buffers import compute_median_buffers
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.round_audit import Rejection, RoundAudit
 from byzflow_flower.gossip.client import PeerModel
-from byzflow_flower.robust.checkpoint import Evaluate
-from byzflow_flower.robust.scores import ROBUST_PREFIX
+from byzflow_flower.robust.results.scores import ROBUST_PREFIX
+from byzflow_flower.robust.stored.checkpoint import Evaluate
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, MetricReco
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result
 
-from byzflow.aggregation.model_arrays import BATCH_NORM
+from byzflow.aggregation.arrays.model_arrays import BATCH_NORM
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.peers.lone_heads import HEAD_ROUNDS, LoneHeads
 from byzflow.topology.bridges import find_bridges
@@ -48,10 +48,10 @@ from byzflow_flower.gossip.round_audit import (
     judge_gossip_round,
     list_states,
 )
-from byzflow_flower.robust.checkpoint import Evaluate
 from byzflow_flower.robust.log_filter import install_log_filters
-from byzflow_flower.robust.replies import BadReply, get_only_record
-from byzflow_flower.robust.waiting import POLL_SECONDS, choose_patience
+from byzflow_flower.robust.replies.validation import BadReply, get_only_record
+from byzflow_flower.robust.stored.checkpoint import Evaluate
+from byzflow_flower.robust.waits.waiting import POLL_SECONDS, choose_patience
 
 log = getLogger("flwr").log  # Flower's own logger
 # The headers of .npy files may differ in length.

@@ -26,7 +26,7 @@ from byzflow.aggregation.attack_extras import (
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.errors import FederationError, SpecError
-from byzflow.learning.job_attack import check_app_can_poison
+from byzflow.learning.attacks.job_attack import check_app_can_poison
 from byzflow.poisoning import LocalAttack, PoisoningAttack
 from byzflow.registry.spec import parse_aggregator, parse_attack
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
@@ -35,9 +35,9 @@ from byzflow_flower.grids.pushed_round import PushedRound
 from byzflow_flower.mods.local_attack import LocalAttacker, exempt_integer_arrays
 from byzflow_flower.mods.poisoning import ask_for_backdoor
 from byzflow_flower.mods.who import PARTITION_RECORD, is_training, read_round
-from byzflow_flower.robust.replies import get_only_record
-from byzflow_flower.robust.start_call import START_TIMEOUT
-from byzflow_flower.robust.waiting import choose_patience
+from byzflow_flower.robust.replies.validation import get_only_record
+from byzflow_flower.robust.waits.waiting import choose_patience
+from byzflow_flower.robust.wrapped.start_call import START_TIMEOUT
 
 logger = getLogger("flwr")  # Flower's own
 NO_HONEST_REPLY = "no honest client replies"

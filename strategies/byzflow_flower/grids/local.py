@@ -16,7 +16,7 @@ from byzflow.errors import SpecError
 from byzflow_flower import internals
 from byzflow_flower.grids.client_call import CLIENT_APP_RAISED_EXCEPTION as CLIENT_APP_RAISED_EXCEPTION
 from byzflow_flower.grids.client_call import call_client, copy_message
-from byzflow_flower.robust.start_call import START_TIMEOUT
+from byzflow_flower.robust.wrapped.start_call import START_TIMEOUT
 
 if TYPE_CHECKING:
     from byzflow_flower.grids.client_pool import ClientPool

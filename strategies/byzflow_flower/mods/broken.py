@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from byzflow.errors import UnknownOperator
 from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training_result
-from byzflow_flower.robust.replies import get_only_record
+from byzflow_flower.robust.replies.validation import get_only_record
 
 
 def malformed(kind: str) -> Mod:

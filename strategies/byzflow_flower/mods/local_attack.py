@@ -15,12 +15,12 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.aggregation.attack_extras import AttackInputs, call_local_attack
-from byzflow.learning.descent import Descent, DescentProbe
+from byzflow.learning.attacks.descent import Descent, DescentProbe
 from byzflow.poisoning import LocalAttack
 from byzflow_flower.arrays.npy import read_dtype
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
 from byzflow_flower.mods.who import is_training_result
-from byzflow_flower.robust.replies import get_only_record
+from byzflow_flower.robust.replies.validation import get_only_record
 
 # Some changed arrays may be statistics, or unused in the first batch.
 MAX_UNMATCHED_SHARE = 0.5

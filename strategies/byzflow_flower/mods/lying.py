@@ -17,13 +17,13 @@ from byzflow.aggregation.attack_extras import (
 )
 from byzflow.aggregation.state import decode_state, encode_state, index_state_by_node, state_to_extras
 from byzflow.errors import NotEnoughSenders, SpecError
-from byzflow.learning.job_attack import check_app_can_poison
+from byzflow.learning.attacks.job_attack import check_app_can_poison
 from byzflow.poisoning import LocalAttack, PoisoningAttack
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.mods.local_attack import LocalAttacker, exempt_integer_arrays
 from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training, is_training_result, partition, read_round
-from byzflow_flower.robust.replies import get_only_record
+from byzflow_flower.robust.replies.validation import get_only_record
 
 LAST_MODEL = "byzflow-free-rider"  # the record in the client's state with the last model received
 ATTACK_TREE, ATTACK_TENSORS = "byzflow-attack-tree", "byzflow-attack-tensors"  # the records with an attack's state

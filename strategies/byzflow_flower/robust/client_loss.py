@@ -14,22 +14,22 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
 from byzflow import Operator
-from byzflow.aggregation.round_updates import Result
-from byzflow.aggregation.server_loss import Loss
+from byzflow.aggregation.round.updates import Result
+from byzflow.aggregation.validation.server_loss import Loss
 from byzflow.common.attributes import StoredPart
 from byzflow.common.global_rngs import fork_global_rngs
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.engine.screening import ScreenedMixing
 from byzflow.errors import ArgumentError, FederationError, SpecError, sanitize_line
 from byzflow.verdicts.rounds import MAX_NAMES, name_node
 from byzflow_flower.audit.names import insert_names
-from byzflow_flower.robust.claims import as_float
 from byzflow_flower.robust.options import parse_node_ids
-from byzflow_flower.robust.privacy import VALIDATORS_SEE_UPDATES, find_noisy_wrappers
-from byzflow_flower.robust.replies import describe_error
-from byzflow_flower.robust.start_call import StartCall
-from byzflow_flower.robust.waiting import DEPLOYMENT_SECONDS, wait_for_validators
-from byzflow_flower.robust.wrapping import find_innermost, is_strategy
+from byzflow_flower.robust.replies.claims import as_float
+from byzflow_flower.robust.replies.validation import describe_error
+from byzflow_flower.robust.waits.waiting import DEPLOYMENT_SECONDS, wait_for_validators
+from byzflow_flower.robust.wrapped.privacy import VALIDATORS_SEE_UPDATES, find_noisy_wrappers
+from byzflow_flower.robust.wrapped.start_call import StartCall
+from byzflow_flower.robust.wrapped.wrapping import find_innermost, is_strategy
 
 logger = getLogger("flwr")  # Flower's own
 CONFIG_KEY = "robust-validation"

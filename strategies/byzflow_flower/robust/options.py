@@ -10,8 +10,8 @@ from typing import Any
 
 from byzflow import Operator
 from byzflow.errors import ArgumentError, SpecError
-from byzflow_flower.robust.parts import SERVER
-from byzflow_flower.robust.sizes import ReportedSizes
+from byzflow_flower.robust.nodes.sizes import ReportedSizes
+from byzflow_flower.robust.replies.parts import SERVER
 
 logger = getLogger("flwr")  # Flower's own
 

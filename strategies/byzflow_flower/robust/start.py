@@ -14,17 +14,17 @@ from flwr.app import ArrayRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
-from byzflow.aggregation.choice import DEFAULT_NUM_ROUNDS
-from byzflow.aggregation.server_loss import measure_loss
+from byzflow.aggregation.rules.choice import DEFAULT_NUM_ROUNDS
+from byzflow.aggregation.validation.server_loss import measure_loss
 from byzflow.checkpoints.run_folder import RunFolder
 from byzflow.errors import FederationError
 from byzflow_flower.audit.round_audit import CLIENT_ERROR
-from byzflow_flower.robust.checkpoint import ResumableRun
 from byzflow_flower.robust.log_filter import log_verdict_after
 from byzflow_flower.robust.run import RobustRun, Wrapper
-from byzflow_flower.robust.start_call import StartCall
-from byzflow_flower.robust.waiting import Sampling
-from byzflow_flower.robust.wrapping import wrap_with_outer_steps
+from byzflow_flower.robust.stored.checkpoint import ResumableRun
+from byzflow_flower.robust.waits.waiting import Sampling
+from byzflow_flower.robust.wrapped.start_call import StartCall
+from byzflow_flower.robust.wrapped.wrapping import wrap_with_outer_steps
 
 
 def run_rounds(robust: Wrapper, run: RobustRun, call: StartCall, flower_loop: Callable[..., Result]) -> Result:

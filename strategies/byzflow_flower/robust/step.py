@@ -17,15 +17,15 @@ from numpy.typing import NDArray
 
 import byzflow
 from byzflow.aggregation import state as memory
-from byzflow.aggregation.common_numbers import Restore
-from byzflow.aggregation.loss_calls import LossCalls
+from byzflow.aggregation.arrays.common_numbers import Restore
+from byzflow.aggregation.monitor.update_warnings import Observation
 from byzflow.aggregation.participation import find_common_rejection
-from byzflow.aggregation.receiver import Receiver, RoundFacts
-from byzflow.aggregation.round_updates import Changes, Result, RoundUpdates
-from byzflow.aggregation.server_loss import MAX_VALIDATED, SERVER_LOSS, Loss
-from byzflow.aggregation.update_warnings import Observation
+from byzflow.aggregation.round.loss_calls import LossCalls
+from byzflow.aggregation.round.receiver import Receiver, RoundFacts
+from byzflow.aggregation.round.updates import Changes, Result, RoundUpdates
+from byzflow.aggregation.validation.server_loss import MAX_VALIDATED, SERVER_LOSS, Loss
 from byzflow.common.attributes import StoredPart
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ByzflowError, FederationError, RowsError
 from byzflow.registry.auto import skip_filters
@@ -37,15 +37,15 @@ from byzflow_flower.arrays.sent_model import INITIAL_MODEL_ADVICE, OTHER_MODEL, 
 from byzflow_flower.audit.names import insert_names
 from byzflow_flower.audit.round_audit import DROPOUT_REASONS, Rejection, RoundAudit, make_audit
 from byzflow_flower.robust.client_loss import Validators
-from byzflow_flower.robust.differences import ReplyReader
-from byzflow_flower.robust.observation import observe_replies, read_loss
-from byzflow_flower.robust.participants import Participants
-from byzflow_flower.robust.parts import SERVER, aggregate_parts
-from byzflow_flower.robust.privacy import ServerNoise
-from byzflow_flower.robust.replies import NO_REPLY, Reply, find_common_checksums, keeps_client_vectors
-from byzflow_flower.robust.round_settings import RoundSettings
-from byzflow_flower.robust.server_model import ServerModel
-from byzflow_flower.robust.update_loss import UpdateLoss, choose_array_f
+from byzflow_flower.robust.nodes.participants import Participants
+from byzflow_flower.robust.nodes.round_settings import RoundSettings
+from byzflow_flower.robust.replies.differences import ReplyReader
+from byzflow_flower.robust.replies.observation import observe_replies, read_loss
+from byzflow_flower.robust.replies.parts import SERVER, aggregate_parts
+from byzflow_flower.robust.replies.server_model import ServerModel
+from byzflow_flower.robust.replies.update_loss import UpdateLoss, choose_array_f
+from byzflow_flower.robust.replies.validation import NO_REPLY, Reply, find_common_checksums, keeps_client_vectors
+from byzflow_flower.robust.wrapped.privacy import ServerNoise
 
 
 @dataclass(frozen=True)

@@ -18,12 +18,19 @@ from typing import Any, NoReturn
 import torch.distributed as dist
 
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.combined_view import make_view, unwrap_view
-from byzflow_lightning.ddp.failed_steps import FailureHandler
+from byzflow_lightning.ddp.failures.failed_steps import FailureHandler
 from byzflow_lightning.ddp.hooks import Method, do_nothing, replace_method, unwrap_method, wrap_method
-from byzflow_lightning.ddp.loader_workers import WorkerWatch
-from byzflow_lightning.ddp.loaders import BatchSource, MissingBatch, Padding, Supply, find_length, has_exact_length
-from byzflow_lightning.ddp.stream_cursor import StreamCursor
+from byzflow_lightning.ddp.loading.combined_view import make_view, unwrap_view
+from byzflow_lightning.ddp.loading.loader_workers import WorkerWatch
+from byzflow_lightning.ddp.loading.loaders import (
+    BatchSource,
+    MissingBatch,
+    Padding,
+    Supply,
+    find_length,
+    has_exact_length,
+)
+from byzflow_lightning.ddp.loading.stream_cursor import StreamCursor
 from byzflow_lightning.ddp.termination import find_requeue_signal
 from byzflow_lightning.reducer.agreement import Agreement, combine_robustly
 from byzflow_lightning.reducer.fsdp import is_sharded

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.failed_steps import FailureHandler
+from byzflow_lightning.ddp.failures.failed_steps import FailureHandler
 from byzflow_lightning.ddp.hooks import Method, wrap_method
-from byzflow_lightning.ddp.loaders import MissingBatch
+from byzflow_lightning.ddp.loading.loaders import MissingBatch
 from byzflow_lightning.ddp.reports import AuditLogger
 from byzflow_lightning.reducer.program_collectives import listen_to_collectives
 

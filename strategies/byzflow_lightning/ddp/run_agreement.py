@@ -12,10 +12,10 @@ import torch.distributed as dist
 
 from byzflow.errors import ByzflowError
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.metric_states import MetricStates
-from byzflow_lightning.ddp.metrics import LoggedMetrics
+from byzflow_lightning.ddp.loading.stream_cursor import StreamCursor
 from byzflow_lightning.ddp.requeue import Requeue
-from byzflow_lightning.ddp.stream_cursor import StreamCursor
+from byzflow_lightning.ddp.scores.metric_states import MetricStates
+from byzflow_lightning.ddp.scores.metrics import LoggedMetrics
 from byzflow_lightning.ddp.termination import Termination
 from byzflow_lightning.reducer.agreement import Numbers, Topic, combine_robustly
 from byzflow_lightning.reducer.reducer_rule import ReducerRule

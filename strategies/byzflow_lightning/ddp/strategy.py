@@ -23,18 +23,18 @@ from byzflow.common.torch_internals import allow_sync_batch_norm_on_cpu
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import internals
 from byzflow_lightning.ddp import checks
-from byzflow_lightning.ddp.failed_backward import BackwardTracker
-from byzflow_lightning.ddp.failed_steps import FailureHandler
+from byzflow_lightning.ddp.failures.failed_backward import BackwardTracker
+from byzflow_lightning.ddp.failures.failed_steps import FailureHandler
 from byzflow_lightning.ddp.fetching import NO_LENGTH, Fetching
 from byzflow_lightning.ddp.hooks import Method, replace_method, unwrap_methods, wrap_method
-from byzflow_lightning.ddp.loaders import find_length
+from byzflow_lightning.ddp.loading.loaders import find_length
+from byzflow_lightning.ddp.loading.stream_cursor import StreamCursor, log_unread_tails, read_start, store_starts
 from byzflow_lightning.ddp.module_hooks import ModuleHooks
-from byzflow_lightning.ddp.monitors import log_robust_names
 from byzflow_lightning.ddp.reports import AuditLogger
 from byzflow_lightning.ddp.run_agreement import RunAgreement
+from byzflow_lightning.ddp.scores.monitors import log_robust_names
 from byzflow_lightning.ddp.stalls.last_step import keep_saved_step
 from byzflow_lightning.ddp.stalls.watch import StallWatch
-from byzflow_lightning.ddp.stream_cursor import StreamCursor, log_unread_tails, read_start, store_starts
 from byzflow_lightning.ddp.subclasses import convert_launcher, register_strategy_class
 from byzflow_lightning.packages import INSTALLED_PACKAGES
 from byzflow_lightning.reducer.buffers.agreement import BufferRule

@@ -9,8 +9,8 @@ import torch
 from flwr.app import ArrayRecord
 from torch import Tensor, nn
 
-from byzflow.aggregation.model_arrays import STATISTICS
-from byzflow.common.partial_state import list_trainable_names
+from byzflow.aggregation.arrays.model_arrays import STATISTICS
+from byzflow.common.arrays.partial_state import list_trainable_names
 from byzflow.errors import ModelError
 
 

@@ -13,7 +13,7 @@ from torch.optim import LBFGS, Optimizer
 from torch.overrides import TorchFunctionMode
 
 from byzflow.common import torch_internals
-from byzflow.common.module_arrays import is_plain_tensor
+from byzflow.common.arrays.module_arrays import is_plain_tensor
 from byzflow.errors import SpecError
 from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
 from byzflow_lightning.packages import Callback

@@ -9,9 +9,9 @@ from typing import Any
 
 from torch import Tensor
 
-from byzflow.aggregation.model_arrays import is_statistic
-from byzflow.common.module_arrays import locate_array
-from byzflow.common.numerics import is_finite, view_bits
+from byzflow.aggregation.arrays.model_arrays import is_statistic
+from byzflow.common.arrays.module_arrays import locate_array
+from byzflow.common.arrays.numerics import is_finite, view_bits
 from byzflow.errors import ModelError
 from byzflow.peers.module_state import State, hash_rounded
 from byzflow.peers.module_warnings import format_names, list_changed, sample_arrays

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from byzflow.common.module_arrays import is_plain_tensor, locate_array
-from byzflow.common.numerics import is_finite
+from byzflow.common.arrays.module_arrays import is_plain_tensor, locate_array
+from byzflow.common.arrays.numerics import is_finite
 from byzflow.peers.module_warnings import sample_arrays
 
 log = getLogger("byzflow")

@@ -11,7 +11,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
-from byzflow_lightning.ddp.monitors import ROBUST
+from byzflow_lightning.ddp.scores.monitors import ROBUST
 from byzflow_lightning.gossip.other_callbacks import find_callbacks
 
 WRAPPER_ATTRIBUTES = "step", "state_dict", "__getstate__"

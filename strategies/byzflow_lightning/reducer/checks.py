@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from byzflow import Aggregation, Operator
-from byzflow.aggregation.rank_checks import WHOLE_GRADIENTS, check_fsdp_aggregator
+from byzflow.aggregation.rules.rank_checks import WHOLE_GRADIENTS, check_fsdp_aggregator
 from byzflow.common import torch_internals
 from byzflow.engine import cuda
 from byzflow.errors import ByzflowError, NeedsWholeRows, NotEnoughSenders, SpecError

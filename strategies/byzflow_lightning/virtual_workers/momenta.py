@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor, nn
 
-from byzflow.common.numerics import is_finite
+from byzflow.common.arrays.numerics import is_finite
 from byzflow_lightning.virtual_workers.worker_step import Gradients, get_accumulation_dtype
 
 

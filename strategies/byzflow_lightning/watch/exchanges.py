@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.common.fault_file import DIFFERS, RARE_SAMPLE
+from byzflow.common.files.fault_file import DIFFERS, RARE_SAMPLE
 from byzflow_lightning.reducer.faults.fault_log import FaultLog
 from byzflow_lightning.reducer.faults.rank_statistics import Finding, RankStatistics, keep_first_findings
 from byzflow_lightning.reducer.host.copies import HostCopy

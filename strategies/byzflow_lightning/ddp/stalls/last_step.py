@@ -15,7 +15,7 @@ import torch.distributed as dist
 from fsspec.core import url_to_fs
 from torch.nn.parallel import DistributedDataParallel
 
-from byzflow.common.numerics import view_as_bytes
+from byzflow.common.arrays.numerics import view_as_bytes
 from byzflow.errors import format_error
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.hooks import (
@@ -27,7 +27,7 @@ from byzflow_lightning.ddp.hooks import (
     unwrap_method,
     wrap_method,
 )
-from byzflow_lightning.ddp.monitors import ROBUST, find_monitored_names, strip_step_or_epoch
+from byzflow_lightning.ddp.scores.monitors import ROBUST, find_monitored_names, strip_step_or_epoch
 from byzflow_lightning.ddp.stalls import resume
 from byzflow_lightning.ddp.stalls.save_hooks import SaveHooks
 from byzflow_lightning.ddp.stalls.state_copy import Shared, StateCopy

@@ -7,7 +7,7 @@ from functools import partial
 from logging import getLogger
 from pathlib import Path
 
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_lightning.ddp.stalls.member import Member
 from byzflow_lightning.ddp.stalls.slow_ranks import SlowRanks

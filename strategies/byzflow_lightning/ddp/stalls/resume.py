@@ -21,7 +21,7 @@ import torch.distributed as dist
 
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.hooks import Method, do_nothing, replace_method
-from byzflow_lightning.ddp.loader_states import forget_stream_states, is_stateful, is_stream, use_up_state
+from byzflow_lightning.ddp.loading.loader_states import forget_stream_states, is_stateful, is_stream, use_up_state
 from byzflow_lightning.reducer.gathers import gather_on_host
 
 log = getLogger("byzflow_lightning")

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.hooks import do_nothing, replace_method
-from byzflow_lightning.ddp.loader_states import is_stateful
+from byzflow_lightning.ddp.loading.loader_states import is_stateful
 from byzflow_lightning.ddp.stalls.state_copy import CONSTANT_TYPES, Shared
 
 HOOK = "on_save_checkpoint"

@@ -27,7 +27,7 @@ from byzflow_lightning.ddp.hooks import (
     set_attribute,
     unwrap_method,
 )
-from byzflow_lightning.ddp.loader_workers import is_worker_death
+from byzflow_lightning.ddp.loading.loader_workers import is_worker_death
 from byzflow_lightning.ddp.stalls import resume, stacks
 from byzflow_lightning.ddp.stalls.judge import Judge
 from byzflow_lightning.ddp.stalls.last_step import LastStep, list_exception_checkpoints, skip_exception_checkpoints

@@ -13,14 +13,14 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from byzflow.aggregation.state import hash_tensors
-from byzflow.common.numerics import is_finite
-from byzflow.common.state_tree import decode_state_tree, encode_state_tree
+from byzflow.common.arrays.numerics import is_finite
+from byzflow.common.arrays.state_tree import decode_state_tree, encode_state_tree
 from byzflow.errors import DataError, ModelError, SpecError, format_error
 from byzflow.federation.nodes import LearnerNode
 from byzflow.learning.learner import Learner
 from byzflow.learning.model_vector import check_finite
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.monitors import add_robust_copies
+from byzflow_lightning.ddp.scores.monitors import add_robust_copies
 from byzflow_lightning.flower.silent_trainers import TrainerFactory, discard_output, silence
 from byzflow_lightning.gossip.simulation.paused_fit import PausedFit, find_loader_generators, is_datamodule
 from byzflow_lightning.virtual_workers.worker_step import preserve_training_modes

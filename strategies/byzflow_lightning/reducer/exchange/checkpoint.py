@@ -10,9 +10,9 @@ from typing import Any
 import torch
 
 from byzflow import Aggregation, Operator
-from byzflow.aggregation.rank_checks import list_undeclared_keys
+from byzflow.aggregation.rules.rank_checks import list_undeclared_keys
 from byzflow.aggregation.sender_history import HISTORY, declares_history, stack_entries
-from byzflow.common import formats
+from byzflow.common.files import formats
 from byzflow.engine.declared_state import get_sender_state
 from byzflow.errors import SpecError
 from byzflow_lightning.reducer.exchange.gradient_buffer import GradientBuffer

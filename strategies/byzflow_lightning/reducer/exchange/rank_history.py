@@ -13,8 +13,8 @@ import torch
 import torch.distributed as dist
 
 from byzflow import Aggregation, Operator
-from byzflow.aggregation.exclusion import list_exclusions
-from byzflow.aggregation.rank_checks import list_undeclared_keys
+from byzflow.aggregation.memory.exclusion import list_exclusions
+from byzflow.aggregation.rules.rank_checks import list_undeclared_keys
 from byzflow.aggregation.sender_history import COLUMNS, HISTORY, declares_history, stack_entries
 from byzflow.engine.declared_state import Exclusion, get_sender_state
 from byzflow.engine.extras import PerRow

@@ -21,7 +21,7 @@ from byzflow.aggregation.sender_history import (
     find_reference,
     stack_entries,
 )
-from byzflow.common.fault_file import DIFFERS, EXCLUDED, RETURNED
+from byzflow.common.files.fault_file import DIFFERS, EXCLUDED, RETURNED
 from byzflow.gram import Floats
 from byzflow.operators import Exclusion
 from byzflow_lightning.reducer.faults.biases import CHECK_BIASED

@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch import nn
 
 from byzflow.common.devices import read_device_uuid
-from byzflow.common.fault_file import (
+from byzflow.common.files.fault_file import (
     COMMON_FAILURE,
     DIFFERS,
     EXCLUDED,
@@ -31,7 +31,7 @@ from byzflow.common.fault_file import (
     Fault,
     append_fault,
 )
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.errors import ByzflowError, SpecError, format_error, sanitize_line
 from byzflow.verdicts.ranks import (
     CHECK_TRAINING,

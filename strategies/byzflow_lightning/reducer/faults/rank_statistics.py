@@ -17,7 +17,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.common.fault_file import RARE_SAMPLE
+from byzflow.common.files.fault_file import RARE_SAMPLE
 from byzflow_lightning.reducer.faults.fault_log import CHECK_DEVICE
 from byzflow_lightning.reducer.step_audit import MIN_RELATIVE_WEIGHT
 

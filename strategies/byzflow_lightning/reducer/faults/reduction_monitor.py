@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from byzflow import Aggregation, Operator
 from byzflow.aggregation.attack_extras import describe_dropped_nan
-from byzflow.aggregation.exclusion import can_exclude
+from byzflow.aggregation.memory.exclusion import can_exclude
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.aggregation.sender_history import declares_history
 from byzflow.engine.sketch import Sketch

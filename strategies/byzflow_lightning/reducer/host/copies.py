@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from byzflow.common.numerics import view_as_bytes as view_as_bytes
+from byzflow.common.arrays.numerics import view_as_bytes as view_as_bytes
 from byzflow.engine.host_copies import HostCopy as HostCopy
 
 

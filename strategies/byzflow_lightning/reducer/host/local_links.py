@@ -21,7 +21,7 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.common.torch_internals import get_group_timeout
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.host.side_group import compute_maximum

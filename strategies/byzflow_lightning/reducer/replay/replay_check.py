@@ -24,7 +24,7 @@ from torch import nn
 
 from byzflow.common import torch_internals
 from byzflow.common.devices import read_device_model
-from byzflow.common.fault_file import EXCLUDED, REPLAY_BITS
+from byzflow.common.files.fault_file import EXCLUDED, REPLAY_BITS
 from byzflow.common.private_names import check_private_names
 from byzflow.errors import SpecError, sanitize_line
 from byzflow_lightning.reducer.checks import check_positive_int

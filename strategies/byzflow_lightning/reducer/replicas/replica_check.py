@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.common import torch_internals
-from byzflow.common.name_lists import join_names
+from byzflow.common.text.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer import rendezvous

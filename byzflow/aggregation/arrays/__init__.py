@@ -1,0 +1,1 @@
+"""The arrays of a model: which are weights, buffers or layers, and which numbers all senders share."""

@@ -1,0 +1,1 @@
+"""Who is suspect or unusual. No aggregator reads the answer."""

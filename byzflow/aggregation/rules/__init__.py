@@ -1,0 +1,1 @@
+"""Which aggregator and which f apply, and what an aggregator can do."""

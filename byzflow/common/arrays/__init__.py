@@ -1,0 +1,1 @@
+"""Tensors and arrays, and those of a user's module."""

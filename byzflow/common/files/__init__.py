@@ -1,0 +1,1 @@
+"""Files that byzflow reads and writes: their format numbers, atomic output, and users' text files."""

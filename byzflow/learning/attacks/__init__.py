@@ -1,0 +1,1 @@
+"""Attacks on a user's own training."""

@@ -1,0 +1,1 @@
+"""The model "linear": its robust fit, and its coefficients."""

@@ -1,0 +1,92 @@
+"""Which coefficients of the model "linear" are not those of the plain fit of the pooled training rows.
+
+The server knows the summed gradient at its last model, and the curvature there. One step of Newton's method then
+estimates the pooled fit without the ridge term, and the inverse curvature gives its standard errors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import torch
+from torch import Tensor
+
+from byzflow.learning.description.schema import Description
+from byzflow.learning.linear.coefficients import EARLY, MOVED, SHRUNK, UNFINISHED, compute_contrasts, name_estimates
+from byzflow.learning.linear.missing_levels import stack_by_output
+from byzflow.learning.linear.robust_fit import RobustFit, read_fit
+from byzflow.learning.linear_solver import CONVERGED, LinearSolver, State, compute_ridge
+
+# It is below 1, because one step of Newton's method is an estimate.
+MAX_STANDARD_ERRORS = 0.8
+REMAINING_RIDGE = 0.05  # words and the intercept depend on each other, so the curvature alone has no inverse
+MIN_NOISE_VARIANCE = 1e-3
+
+
+def mark_lines(
+    description: Description,
+    with_missing: Collection[str],
+    kept: Tensor,
+    last: Tensor,
+    solver: LinearSolver,
+    state: State,
+    test_loss: float | None,
+) -> dict[str, str]:
+    """Return the mark of each line of the coefficients that needs one.
+
+    `kept` is the printed model and `last` that of the last round, both (outputs, inputs + 1). `state` is the solver's
+    after that round.
+    """
+    lines = name_estimates(description, with_missing)
+    if CONVERGED not in state:
+        return dict.fromkeys(lines, UNFINISHED)
+    fit = read_fit(state)
+    is_pooled = fit is None or fit.is_pooled
+    if not torch.allclose(kept, last, atol=1e-3):
+        mark = EARLY
+    elif is_pooled:
+        mark = SHRUNK
+    else:
+        mark = MOVED
+    if mark == EARLY and not solver.is_robust:  # with the plain mean, any other model than the pooled fit is marked
+        return dict.fromkeys(lines, mark)
+    if fit is None or not len(fit.curvature):  # without standard errors, only the pooled fit itself is beyond doubt
+        return {} if mark == SHRUNK else dict.fromkeys(lines, mark)
+    distances = _measure_distances(compute_contrasts(description, with_missing), kept, last, solver, fit, test_loss)
+    return {name: mark for name, distance in zip(lines, distances, strict=True) if not distance <= MAX_STANDARD_ERRORS}
+
+
+def _measure_distances(
+    lines: Tensor, kept: Tensor, last: Tensor, solver: LinearSolver, fit: RobustFit, test_loss: float | None
+) -> list[float]:
+    """Return how many standard errors each line is from the pooled fit, for its worst class. NaN if that is unknown."""
+    outputs, width = last.shape
+    first = min(1, outputs - 1)  # the scores of the other classes are compared with that of the first
+    ridge = compute_ridge(outputs, solver.sites) * len(fit.first_gradients)
+    is_weight = torch.ones_like(last)
+    is_weight[:, -1] = 0
+    gradient = (stack_by_output(fit.gradient, outputs) - ridge * is_weight * last)[first:].flatten()
+    order = stack_by_output(torch.arange(len(fit.curvature), device="cpu"), outputs - first).flatten()
+    curvature = fit.curvature.T[order][:, order] - (1 - REMAINING_RIDGE) * ridge * is_weight[first:].flatten().diag()
+    covariance, singular = torch.linalg.inv_ex(curvature)
+    if singular:
+        return [torch.nan] * len(lines)
+    newton_step = covariance @ gradient
+    offsets = kept - last
+    if outputs > 1:
+        offsets = offsets[1:] - offsets[0]
+    else:
+        covariance = covariance * _estimate_noise_variance(last[0] - newton_step, curvature, test_loss)
+    gaps = (offsets + newton_step.view(-1, width)) @ lines.T
+    blocks = covariance.view(len(gaps), width, len(gaps), width).diagonal(dim1=0, dim2=2)
+    variances = torch.einsum("li,ijk,lj->kl", lines, blocks, lines)
+    distances: list[float] = (gaps.abs() / variances.sqrt()).amax(0).tolist()
+    return distances
+
+
+def _estimate_noise_variance(model: Tensor, curvature: Tensor, test_loss: float | None) -> float:
+    """Return the variance of the residuals of a regression. Its target is scaled to a variance of about 1."""
+    if test_loss is not None:
+        return 2 * test_loss
+    explained = float(model @ curvature @ model / curvature[-1, -1])
+    return max(1 - explained, MIN_NOISE_VARIANCE)

@@ -1,0 +1,1 @@
+"""Who takes part: members, sizes, and whether they are enough for f."""

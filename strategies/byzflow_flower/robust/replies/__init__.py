@@ -1,0 +1,1 @@
+"""From the clients' replies to updates of the server's model."""

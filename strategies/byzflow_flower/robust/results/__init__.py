@@ -1,0 +1,1 @@
+"""From a round's result to the wrapped strategy, and the reported scores."""

@@ -1,0 +1,117 @@
+"""The metrics that `Robust` reports: each name has Flower's weighted mean, and "robust-NAME" the trimmed estimate."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from flwr.app import MetricRecord, RecordDict
+from numpy.typing import NDArray
+
+from byzflow.aggregation.participation import compute_sample_f
+from byzflow.aggregation.reported_scores import cap_counts, compute_clipped_mean
+from byzflow.aggregation.rules.choice import DEFAULT_NUM_ROUNDS
+from byzflow.aggregation.rules.tolerance import Tolerance
+from byzflow_flower.arrays.records import select_records
+from byzflow_flower.robust.nodes.participants import Participants
+from byzflow_flower.robust.replies.claims import Claims, as_float, list_numeric_claims
+from byzflow_flower.robust.replies.identities import omit_identities
+from byzflow_flower.robust.replies.observation import read_scores
+from byzflow_flower.robust.replies.validation import Reply
+
+ROBUST_PREFIX = "robust-"
+
+
+def choose_score_f(rule: Tolerance, round_f: int, nodes: Participants, asked: int) -> int:
+    """Return how many of the clients that a step asks may report false scores.
+
+    Without a given f, a fifth of the members may, also with validation data: the largest minority would leave only the
+    median. An evaluation may ask more clients than the training, and then holds more of them.
+    """
+    is_given = isinstance(rule.f, int) or (rule.f is None and not rule.chooses_f and round_f > 0)
+    if is_given:
+        return max(round_f, math.ceil(round_f * asked / (nodes.max_sampled or asked)))
+    connected = max(len(nodes.connected), asked)
+    malicious = rule.count_malicious(max(nodes.num_members, connected))  # those that left may all be honest
+    return compute_sample_f(connected, min(malicious, connected), asked, DEFAULT_NUM_ROUNDS)
+
+
+class Scores:
+    """The metrics in the replies of one step.
+
+    Parameters
+    ----------
+    weighted_by : name of the metric with a client's number of examples.
+    f : clients whose scores and numbers of examples may be false.
+    max_examples : the cap on each number of examples in the trimmed estimates, if there is one.
+    sizes : declared numbers of examples by node, up to which f cuts no claim.
+
+    Attributes
+    ----------
+    trimmed : the clipped mean of each metric, by its plain name.
+    non_finite : for each metric, the nodes with a value that is not finite, which no mean includes.
+    """
+
+    def __init__(
+        self, replies: Sequence[Reply], weighted_by: str, f: int, max_examples: float | None, sizes: Mapping[int, float]
+    ) -> None:
+        self.weighted_by = weighted_by
+        self.f = f
+        self.trimmed: dict[str, Any] = {}
+        self.non_finite: dict[str, list[int]] = {}
+        if not replies:
+            return
+        claims = [read_scores(reply, weighted_by) for reply in replies]
+        examples = [min(reply.examples, max_examples or math.inf) for reply in replies]
+        weights = cap_counts(examples, f, [sizes.get(reply.node_id, 0.0) for reply in replies])
+        for name, clients, numbers in self._list_common_metrics(claims):
+            self.trimmed[name] = _match_form(
+                compute_clipped_mean(numbers, weights[clients], f), claims[clients[0]][name]
+            )
+            if rows := np.flatnonzero(np.isnan(numbers).any(1)).tolist():
+                self.non_finite[name] = [replies[clients[row]].node_id for row in rows]
+
+    @property
+    def twins(self) -> dict[str, Any]:
+        """The trimmed estimates under their own names."""
+        return {ROBUST_PREFIX + name: mean for name, mean in omit_identities(self.trimmed).items()}
+
+    def add_twins(self, metrics: Any) -> Any:
+        """Return a copy of a result with the twins. What is no mapping, such as None, stays as it is."""
+        if not isinstance(metrics, Mapping):
+            return metrics
+        merged = {**metrics, **self.twins}
+        return MetricRecord(merged) if isinstance(metrics, MetricRecord) else merged
+
+    def compute_means(self, contents: Iterable[RecordDict], weighted_by: str) -> MetricRecord:
+        """Return what Flower's own metric function does, but without values that are not finite.
+
+        Unlike that function, it accepts replies that differ in their metrics.
+        """
+        claims = []
+        for content in contents:
+            records = select_records(content, MetricRecord).values()
+            claims.append(dict(next((record for record in records if weighted_by in record), {})))
+        weights = np.array([as_float(values.pop(weighted_by)) for values in claims])  # type: ignore[arg-type]
+        means = MetricRecord()
+        for name, clients, numbers in self._list_common_metrics(claims):
+            means[name] = _match_form(compute_clipped_mean(numbers, weights[clients], f=0), claims[clients[0]][name])
+        return means
+
+    def _list_common_metrics(self, claims: Sequence[Claims]) -> Iterator[tuple[str, list[int], NDArray[np.float64]]]:
+        """Yield each metric that most clients report, or more than 2f, in its most common form.
+
+        f clients could invent any number of names.
+        """
+        seen = set()
+        for name, clients, numbers in list_numeric_claims(claims):
+            is_common = 2 * len(clients) > len(claims) or len(clients) > 2 * self.f
+            if is_common and name not in seen:
+                seen.add(name)
+                yield name, clients, numbers
+
+
+def _match_form(mean: NDArray[np.float64], reported: Any) -> Any:
+    return mean.tolist() if isinstance(reported, list) else float(mean[0])

@@ -1,0 +1,1 @@
+"""Checkpoints and pickles of a run."""

@@ -1,0 +1,134 @@
+"""The private parts of a `Robust` in a pickle: the arguments of their constructors, and their states.
+
+A stored run holds no grid, and resumes from its checkpoint.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from typing import Any
+
+import flwr.serverapp
+
+from byzflow_flower.arrays.sent_model import SentModel
+from byzflow_flower.audit.trail import AuditTrail
+from byzflow_flower.internals import drop_array_caches
+from byzflow_flower.robust.client_loss import Validators
+from byzflow_flower.robust.nodes.participants import Participants
+from byzflow_flower.robust.nodes.round_settings import RoundSettings
+from byzflow_flower.robust.nodes.sizes import SIZES_BY_NAME, NodeSizes
+from byzflow_flower.robust.options import DEFAULT_BUFFERS
+from byzflow_flower.robust.replies.server_model import ServerModel
+from byzflow_flower.robust.run import RobustRun, build_run
+from byzflow_flower.robust.waits.grace import Grace
+from byzflow_flower.robust.wrapped.privacy import ServerNoise
+from byzflow_flower.upgrade import upgrade_arguments
+
+Plain = dict[str, Any]
+BUILD_ARGUMENTS = inspect.signature(build_run).parameters.keys()
+SIZES = {"declared": NodeSizes, **SIZES_BY_NAME}
+RDP_ACCOUNTANT: Any = getattr(flwr.serverapp, "RdpAccountant", None)
+"""None with an older Flower. It holds modules, which Python cannot pickle."""
+PACKED_CLASSES: tuple[type, ...] = tuple(filter(None, (RobustRun, type(DEFAULT_BUFFERS), RDP_ACCOUNTANT)))
+"""Those of the private attributes of a `Robust`, and of its strategy's accountant."""
+
+
+def pack_part(part: Any) -> tuple[str, Any]:
+    if isinstance(part, RobustRun):
+        return "run", pack_run(part)
+    if type(part) is RDP_ACCOUNTANT:
+        return "accountant", {"arguments": {"config": part.config}, "state": part.state_dict()}
+    return "default buffers", None
+
+
+def unpack_part(kind: str, plain: Any) -> Any:
+    """Return the plain data of 0.14 and 0.15 as they are, for `byzflow_flower.upgrade`."""
+    if kind == "default buffers":
+        return DEFAULT_BUFFERS
+    if kind == "accountant":
+        accountant = RDP_ACCOUNTANT(**plain["arguments"])
+        accountant.load_state_dict(plain["state"])
+        return accountant
+    return unpack_run(plain) if "arguments" in plain else plain
+
+
+def pack_run(run: RobustRun) -> Plain:
+    host = run.aggregator
+    receiver = run.receiver
+    requested = [record for message in run.nodes.requests for record in message.content.array_records.values()]
+    drop_array_caches([host.model.record, *requested])
+    arguments = {
+        "strategy": run.wrapped.strategy,
+        "rule": {field.name: getattr(run.rule, field.name) for field in dataclasses.fields(run.rule) if field.init},
+        "is_plain_mean": run.wrapped.is_plain_mean,
+        "strategy_metrics": run.wrapped.metrics,
+        "sizes": next((name for name, kind in SIZES.items() if type(run.nodes.sizes) is kind), None),
+        "noise": host.noise and host.noise.wrapper,
+        "differences": host.reader.patterns,
+        "server_update": host.server_update,
+        "server_loss": host.server_loss if host.validators is None else None,
+        "client_loss": host.validators and host.validators.settings,
+        "max_validated": receiver.max_validated,
+        "trusted_nodes": receiver.trusted,
+        "heads": receiver.heads,
+        "audit": host.needs_audit,
+        "pool": receiver.pool and receiver.pool.__getstate__(),
+        "checkpoint": run.checkpoint,
+        "grace": run.grace and run.grace.seconds,
+        "hung_timeouts": run.stragglers.hung_timeouts,
+    }
+    state = {key: part.state_dict() for key, part in _get_parts(run).items()}
+    if hasattr(host.model, "sent"):
+        state["sent"] = {field.name: getattr(host.model.sent, field.name) for field in dataclasses.fields(SentModel)}
+    return {"arguments": arguments, "state": state}
+
+
+def unpack_run(plain: Plain) -> RobustRun:
+    state = plain["state"]
+    run = _build_run(upgrade_arguments(plain["arguments"], state))
+    for key, part in _get_parts(run).items():
+        part.load_state_dict(state.get(key, {}))
+    if "sent" in state:
+        run.aggregator.model.sent = SentModel(**state["sent"])
+    if run.aggregator.validators is not None:
+        run.aggregator.validators.names = run.nodes.names
+    return run
+
+
+def _get_parts(run: RobustRun) -> dict[str, Any]:
+    """Return each part with a state, by its key in pickles."""
+    host = run.aggregator
+    parts = {
+        "run": run,
+        "session": host,
+        "receiver": run.receiver,
+        "model": host.model,
+        "ties": host.model.ties,
+        "reader": host.reader,
+        "nodes": run.nodes,
+        "members": run.nodes.members,
+        "sizes": run.nodes.sizes,
+        "wrapped repeats": run.wrapped.repeats,
+        "trail": run.trail,
+        "validators": host.validators,
+    }
+    return {key: part for key, part in parts.items() if part is not None}
+
+
+def _build_run(stored: Plain) -> RobustRun:
+    """Turn plain arguments back into objects. The constructor of `Robust` would also log, and open files."""
+    arguments = {key: value for key, value in stored.items() if key in BUILD_ARGUMENTS}
+    arguments["rule"] = RoundSettings(**stored["rule"])
+    if stored["noise"] is not None:
+        arguments["noise"] = ServerNoise(stored["noise"])
+    if stored["grace"] is not None:
+        arguments["grace"] = Grace(stored["grace"])
+    if stored["client_loss"] is not None:
+        arguments["server_loss"] = Validators(stored["client_loss"])
+    if stored["pool"] is not None:
+        from byzflow.actors.loss_pool import unpack_pool
+
+        arguments["pool"] = unpack_pool(stored["pool"], arguments["server_loss"])
+    nodes = Participants(None if stored["sizes"] is None else object.__new__(SIZES[stored["sizes"]]))
+    return build_run(nodes=nodes, model=ServerModel(None), trail=AuditTrail(None, None, None), **arguments)

@@ -1,0 +1,1 @@
+"""Waiting for nodes and replies: stragglers, hung nodes and `grace`."""

@@ -1,0 +1,1 @@
+"""The user's data loaders: their batches, workers and positions."""

@@ -1,0 +1,1 @@
+"""Logged metrics on ranks: their plain values, and the trimmed estimates."""
