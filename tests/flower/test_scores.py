@@ -16,6 +16,7 @@ import byzflow
 from byzflow.aggregation.reported_scores import cap_counts, compute_clipped_mean
 from byzflow.errors import ArgumentError, SpecError
 from byzflow_flower import GossipStrategy, LocalGrid, Robust, gossip_client, legacy
+from byzflow_flower.robust.metric_functions import call_with_fallbacks
 from tests.flower.comparison import CLIENTS, StrategyAndClients, fit_client, list_differences, run_app
 from tests.flower.federation import (
     make_client,
@@ -379,3 +380,15 @@ def test_gossip_reports_the_mean_over_its_models_and_their_median_as_the_twin():
         evaluate_fn=lambda *_: MetricRecord({"score": next(scores)}),
     )
     assert result.evaluate_metrics_serverapp[1] == {"score": 4, "robust-score": 2}
+
+
+def test_a_runtime_error_ends_the_run_unless_an_unusual_reply_causes_it():
+    def stack(rows):
+        if len(set(map(len, rows))) > 1 or not rows[0]:
+            raise RuntimeError("as torch.stack")
+        return len(rows)
+
+    assert call_with_fallbacks(stack, [[1, 2], [3], [4, 5]], list, len) == 2
+    for rows in [[], []], [[], [], [1]]:
+        with pytest.raises(RuntimeError):
+            call_with_fallbacks(stack, rows, list, len)

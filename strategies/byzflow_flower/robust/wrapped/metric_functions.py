@@ -54,13 +54,15 @@ def call_with_fallbacks(
     After one of DATA_ERRORS, it gets the clients with the most common `layout` of names and types. If that fails too,
     the result is {}. An error that the medians cause as well is the function's own, and is raised.
     """
-    try:
-        return function(list(sent))
-    except DATA_ERRORS as error:
-        problem = f"the app's code raised {error!r:.200} on the clients' metrics"
     layouts = [layout(item) for item in sent]
     usual_layout = mode(layouts) if layouts else None
     usual = [item for item, item_layout in zip(sent, layouts, strict=True) if item_layout == usual_layout]
+    # torch raises RuntimeError for an unusual length, but so does an app that stops its run.
+    errors = (*DATA_ERRORS, RuntimeError) if len(usual) < len(sent) else DATA_ERRORS
+    try:
+        return function(list(sent))
+    except errors as error:
+        problem = f"the app's code raised {error!r:.200} on the clients' metrics"
     if len(usual) < len(sent):
         with suppress(*DATA_ERRORS):
             result = function(usual)
