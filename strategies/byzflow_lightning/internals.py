@@ -36,6 +36,7 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".tuner.lr_finder", "_LRCallback"),
     PrivateNames(".loops:_EvaluationLoop", "_combined_loader _data_fetcher _data_source _results setup_data"),
     PrivateNames(".loops:_EvaluationLoop", "_store_dataloader_outputs on_run_end on_run_start run"),
+    PrivateNames(".loops:_EvaluationLoop", "_on_evaluation_epoch_end"),
     PrivateNames(".utilities:CombinedLoader", "_mode flattened limits"),
     PrivateNames(".trainer.connectors.data_connector:_DataLoaderSource", "dataloader"),
     PrivateNames(".plugins:Precision", "_after_closure"),
@@ -329,6 +330,13 @@ def get_loop_metrics(trainer: Any) -> dict[str, Any]:
 def list_result_collections(trainer: Any) -> list[Any]:
     fit = trainer.fit_loop.epoch_loop
     return [loop._results for loop in (fit, fit.val_loop, trainer.validate_loop, trainer.test_loop)]
+
+
+def list_epoch_ends(trainer: Any) -> list[tuple[Any, str]]:
+    """Return the methods that begin just before the callbacks' hooks of an epoch's end, with their owners."""
+    evaluations = trainer.fit_loop.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop
+    training = trainer.fit_loop.epoch_progress, "increment_processed"
+    return [training, *((loop, "_on_evaluation_epoch_end") for loop in evaluations)]
 
 
 def get_active_results(trainer: Any) -> Any:

@@ -258,3 +258,27 @@ def evaluate(stage, aggregator, fault):
         except Exception as error:
             outcome = type(error).__name__
     return gather_from_ranks(outcome), "\n".join(lines)
+
+
+class Reader(pl.Callback):
+    monitor = "robust/loss"
+
+    def __init__(self):
+        self.seen = {"loss": [], "robust/loss": [], "train_loss_epoch": []}
+
+    def on_validation_epoch_end(self, trainer, module):
+        for name in ("loss", "robust/loss"):
+            self.seen[name].append(float(trainer.callback_metrics[name]))
+
+    def on_train_epoch_end(self, trainer, module):
+        self.seen["train_loss_epoch"].append(float(trainer.callback_metrics["train_loss_epoch"]))
+
+
+def read_in_callback():
+    """All ranks improve by 0.01 an epoch. Those after the first two are not finite."""
+    error = get_rank() + 1 if get_rank() < 2 else math.nan
+    reader = Reader()
+    module = Scorer([[torch.full([2], error - epoch / 100)] for epoch in range(3)])
+    options = {"max_epochs": 3, "use_distributed_sampler": False, "num_sanity_val_steps": 0}
+    fit_on_ranks(module, {}, options, reader, RobustDDP())
+    return reader.seen

@@ -21,6 +21,7 @@ from tests.lightning.metric_scores import (
     evaluate,
     get_honest_error,
     monitor_beside_collectives,
+    read_in_callback,
     run_healthy_ranks,
     run_with_liar,
     trim_undefined_root,
@@ -57,6 +58,12 @@ def test_a_trimmed_estimate_stays_in_the_honest_range_and_chooses_the_best_epoch
             assert [name for name, value in estimates.items() if not min(honest) <= value <= max(honest)] == []
             assert "robust/max" not in values
     assert (any("loss leaves out rank 3" in line for line in lines)) == (lie == "not finite")
+
+
+@pytest.mark.slow
+def test_a_callback_reads_synced_values_and_an_estimate_that_follows_two_ranks():
+    seen = call_on_ranks(RANKS, read_in_callback)
+    assert seen == dict.fromkeys(seen, pytest.approx([1.5, 1.49, 1.48]))
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 from byzflow.errors import ByzflowError
 from byzflow_lightning import internals
+from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
 from byzflow_lightning.ddp.loading.stream_cursor import StreamCursor
 from byzflow_lightning.ddp.requeue import Requeue
 from byzflow_lightning.ddp.scores.metric_states import MetricStates
@@ -41,8 +42,21 @@ class RunAgreement:
         self._sends_states = True  # before the next backward pass; all ranks have the same value
         self._wants_to_stop = self._has_failed = False
         self._evaluation_error: Exception | None = None  # since the last agreement
+        for owner, name in internals.list_epoch_ends(trainer):
+            wrap_method(owner, name, self._agree_before_callbacks)
+
+    def _agree_before_callbacks(self, method: Method) -> None:
+        self.agree_on_epoch()
+        method()
+
+    def agree_on_epoch(self) -> None:
+        """Agree only on the logged values of an epoch. Callbacks end it before the module does, and may read them."""
+        rank_numbers = self.agreement.exchange(self._logged.collect_new_values(on_step=False))
+        self._logged.write_agreed_values(rank_numbers, on_step=False, has_failed=self._has_failed)
 
     def release(self) -> None:
+        for owner, name in internals.list_epoch_ends(self.trainer):
+            unwrap_method(owner, name)
         self._logged.release()
         self._states.release()
         self.termination.release()

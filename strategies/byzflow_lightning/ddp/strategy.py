@@ -249,6 +249,7 @@ class RobustRanks(Base):
         watch = self._stall_watch = StallWatch(trainer, self.reducer.fault_log, self._list_unfit_ranks)
         watch.judge.stall_timeout = self._stall_timeout
         watch.time_waits(self._run, "agree_on_metrics")
+        watch.time_waits(self._run, "agree_on_epoch")
 
         def note_progress() -> None:  # of batches that no loop of the Trainer counts
             watch.timer.progress += 1

@@ -84,7 +84,6 @@ class LoggedMetrics:
         self._started: tuple[list[NewValue], JoinedCopy] = [], JoinedCopy([])
         self.agreed_names: set[str] = set()  # in this step, or at the end of this epoch
         self._received = ReceivedValues(trainer)
-        self._last_trimmed: dict[tuple[str, bool], float] = {}  # the last finite ones, by name and `on_step`
         for results in internals.list_result_collections(self.trainer):
             results.log = partial(self._log_without_sync, type(results).log.__get__(results))
 
@@ -226,10 +225,7 @@ class LoggedMetrics:
         steers_run = self.trainer.state.fn == "fit" and (self.trainer.training or not on_step)
         if steers_run and not column.estimates:
             self.states.pooled.check_values(column.name, list(filter(math.isfinite, values)), num_communicating)
-        last = self._last_trimmed.get((column.name, on_step))
-        value = combine_robustly(values, self.n, self.f, column.reduction, last)
-        if math.isfinite(value):
-            self._last_trimmed[column.name, on_step] = value / self.n if column.reduction == "sum" else value
+        value = combine_robustly(values, self.n, self.f, column.reduction)
         self._received.add_value(ROBUST + column.name, value, on_step, column.is_for_loggers, is_for_callbacks=True)
 
     def _receive_rare_value(self, column: RankValues, on_step: bool) -> None:
