@@ -16,7 +16,7 @@ import byzflow
 from byzflow.aggregation.reported_scores import cap_counts, compute_clipped_mean
 from byzflow.errors import ArgumentError, SpecError
 from byzflow_flower import GossipStrategy, LocalGrid, Robust, gossip_client, legacy
-from byzflow_flower.robust.metric_functions import call_with_fallbacks
+from byzflow_flower.robust.wrapped.metric_functions import call_with_fallbacks
 from tests.flower.comparison import CLIENTS, StrategyAndClients, fit_client, list_differences, run_app
 from tests.flower.federation import (
     make_client,

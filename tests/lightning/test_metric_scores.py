@@ -8,7 +8,7 @@ import pytest
 import torch
 from torchmetrics.classification import BinaryAUROC, BinaryConfusionMatrix
 
-from byzflow.errors import SpecError
+from byzflow.errors import ArgumentError
 from byzflow_lightning import RobustDDP, RobustDDPStrategy
 from byzflow_lightning.ddp.scores.metric_tensors import decode_state, encode_state, get_state
 from tests.lightning.metric_scores import (
@@ -156,7 +156,7 @@ def test_on_one_device_the_trimmed_estimate_is_the_value():
 
 @pytest.mark.parametrize("protection", [RobustDDP, RobustDDPStrategy])
 def test_the_option_metrics_is_refused_with_its_replacement(protection):
-    with pytest.raises(SpecError, match=r"metrics='pooled'.*robust/NAME"):
+    with pytest.raises(ArgumentError, match=r"metrics='pooled'.*robust/NAME"):
         protection(metrics="pooled")
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from logging import getLogger
 from typing import Any
 
 from byzflow import Operator
+from byzflow.common.removed_arguments import refuse_argument
 from byzflow.errors import SpecError
 from byzflow_lightning import internals
 from byzflow_lightning.reducer.exchange.gradient_buffer import list_trainable_parameters
@@ -14,6 +14,8 @@ from byzflow_lightning.reducer.exchange.gradient_buffer import list_trainable_pa
 log = getLogger("byzflow_lightning")
 SUPPORTED_STRATEGIES = {"DDPStrategy", "FSDPStrategy", "ModelParallelStrategy"}
 SELF_REDUCING_STRATEGIES = {"DeepSpeedStrategy": "DeepSpeed", "XLAStrategy": "XLA", "XLAFSDPStrategy": "XLA"}
+
+refuse_metrics_option = refuse_argument("metrics", "remove it, and monitor 'robust/NAME' for a trimmed estimate")
 
 
 def is_single_device(strategy: Any) -> bool:
@@ -23,13 +25,6 @@ def is_single_device(strategy: Any) -> bool:
 def lacks_other_ranks(strategy: Any, aggregator: Operator) -> bool:
     """Return whether a strategy such as "ddp" has one rank, and the aggregator needs more."""
     return getattr(strategy, "world_size", None) == 1 and aggregator.min_senders > 1
-
-
-def refuse_metrics_option(options: Mapping[str, Any]) -> None:
-    if "metrics" in options:
-        raise SpecError(
-            f"metrics={options['metrics']!r} is no option: remove it, and monitor 'robust/NAME' for a trimmed estimate"
-        )
 
 
 def check_prediction_lengths(lengths: list[int]) -> None:

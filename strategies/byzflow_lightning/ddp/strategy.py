@@ -129,6 +129,7 @@ class RobustRanks(Base):
     _stream_starts: Sequence[int] = ()  # of the last `fit`, which keeps them up to date
     _failures: FailureHandler  # beside `_run`
 
+    @checks.refuse_metrics_option
     def __init__(
         self,
         aggregator: str | Operator | None = None,
@@ -146,7 +147,6 @@ class RobustRanks(Base):
         stall_timeout: float | None = None,
         **ddp: Any,
     ) -> None:
-        checks.refuse_metrics_option(ddp)
         super().__init__(**ddp)
         check_positive_int("max_errors", max_errors)
         check_stall_timeout(stall_timeout)
