@@ -115,7 +115,9 @@ class ScoreGaps:
             deviation = statistics.median_low(abs(value - median) for value in values.values())
             for name, value in values.items():
                 _, _, evaluations = self.gaps.pop((name, metric), (0, 0, 0))
-                if is_notable(value, median) and abs(value - median) > MIN_FAR_DEVIATIONS * deviation:
+                # A site tests on the same samples in each round, so their chance does not average out.
+                chance = MIN_STANDARD_ERRORS * abs(median) / math.sqrt(max(1, reports[name].get("samples", math.inf)))
+                if is_notable(value, median) and abs(value - median) > max(MIN_FAR_DEVIATIONS * deviation, chance):
                     self.gaps[name, metric] = value, median, evaluations + 1
         texts = self._describe_participants(MIN_FAR_EVALUATIONS)
         new = [name for name in texts if name not in self.announced]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from byzflow.config.description_file import format_description
 from byzflow.errors import SpecError
 from byzflow.federation.round_report import History
 from byzflow.learning.description.odd_sites import Moments, list_odd_classes, list_odd_units
+from byzflow.verdicts.evaluations import ScoreGaps
 from tests.sites.site_files import invoke_with_site_config, load_site_config, write_site_csv
 from tests.sites.site_runs import SiteRun
 
@@ -43,6 +45,8 @@ def test_another_unit_is_refused_until_the_scales_are_declared(
     assert f"in column {column}" in caplog.text
     (spec,) = [part for part in (description.label, *description.columns) if part.name == column]
     assert (spec.centre, spec.scale) == pytest.approx((5.5, 1), abs=0.05)
+    offered = re.findall(r"if its values are right, write centre = (\S+) and scale = (\S+),", caplog.text)[0]
+    assert [*map(float, offered)] == pytest.approx([28.7, 41.3], rel=0.02)
     schema.write_text(format_description(description))
     load_split(load_site_config(folder, *BY_FILE, f"data.task={task}", f"data.description={schema}"))
 
@@ -140,3 +144,11 @@ def test_a_unit_differs_from_a_population(usual: Any, own: Any, is_odd: bool) ->
 @pytest.mark.parametrize("own", [["yes"], ["severe"], ["(rare)", "(rare)"], ["No", "Yes"]])
 def test_a_site_with_few_classes_is_not_odd(own: list[str]) -> None:
     assert not [*list_odd_classes({"a": ["no", "yes"], "b": ["no", "yes"], "c": own})]
+
+
+@pytest.mark.parametrize(("loss", "samples", "is_named"), [(0.49, 25, False), (0.49, 2500, True), (9.0, 1, True)])
+def test_a_gap_that_few_test_samples_explain_is_not_remarked(loss: float, samples: int, is_named: bool) -> None:
+    reports = {site: {"samples": 50, "loss": value} for site, value in zip("abc", (0.33, 0.34, 0.35), strict=True)}
+    gaps = ScoreGaps()
+    gaps.add(reports | {"d": {"samples": samples, "loss": loss}})
+    assert ("d reports" in gaps.describe()) == is_named

@@ -34,13 +34,13 @@ class Moments(NamedTuple):
 
 
 class OddUnit(NamedTuple):
-    """A column in which some sites seem to have another unit, with its centre and scale without them."""
+    """A column in which some sites seem to have another unit, with its centre and scale without and with them."""
 
     column: str
     finding: str
     spoils_scale: bool
-    centre: float
-    scale: float
+    without_them: tuple[float, float]
+    with_them: tuple[float, float]
 
 
 def measure_sites(
@@ -75,14 +75,15 @@ def list_odd_units(moments: Mapping[str, Mapping[str, Moments]]) -> Iterator[Odd
         odd = [site for site, own in compared.items() if _has_other_unit(own, usual)]
         if not odd:
             continue
-        centre, scale = _pool_moments([own for site, own in by_site.items() if site not in odd])
-        widening = _pool_moments([*by_site.values()])[1] / scale if scale else 1.0
+        without_them = _pool_moments([own for site, own in by_site.items() if site not in odd])
+        with_them = _pool_moments([*by_site.values()])
+        widening = with_them[1] / without_them[1] if without_them[1] else 1.0
         means = join_words(f"{by_site[site].mean:.3g}" for site in odd)
         verb = "has" if len(odd) == 1 else "have"
         finding = f"{join_words(odd)} {verb} a mean of {means} in column {column:.80}, and others {usual.mean:.3g}"
         if widening > MAX_WIDENING:
             finding += f", which widens its scale {widening:,.0f}-fold"
-        yield OddUnit(column, finding, widening > MAX_WIDENING, centre, scale)
+        yield OddUnit(column, finding, widening > MAX_WIDENING, without_them, with_them)
 
 
 def _pool_moments(sites: list[Moments]) -> tuple[float, float]:
