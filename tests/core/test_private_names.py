@@ -45,6 +45,11 @@ OWN_PRIVATE_NAMES = {
     "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
     "byzflow_flower.robust.waits.stragglers": {"_deliver_to_workers", "_get_attack_state"},  # of byzflow's grids
     "byzflow_lightning.ddp.requeue": {"_stall_watch"},  # of the robust strategy
+    "byzflow_lightning.reducer.faults.evidence": {  # of the FaultLog
+        "_clipped_steps", "_common_failure", "_common_rejections", "_counts", "_earlier_record", "_episodes",
+        "_faults", "_loaded_devices", "_loaded_exclusions", "_loaded_record", "_metric_gaps", "_places",
+        "_replay_coverage", "_resumed_step", "_skip_reasons", "_suspects",
+    },
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
     "byzflow.config.build": {"_examples"},
     "byzflow.federation.processes.process_roles": {"_examples"},

@@ -156,7 +156,7 @@ def test_on_one_device_the_trimmed_estimate_is_the_value():
 
 @pytest.mark.parametrize("protection", [RobustDDP, RobustDDPStrategy])
 def test_the_option_metrics_is_refused_with_its_replacement(protection):
-    with pytest.raises(ArgumentError, match=r"metrics='pooled'.*robust/NAME"):
+    with pytest.raises(ArgumentError, match=r"metrics: .*robust/NAME"):
         protection(metrics="pooled")
 
 

@@ -12,11 +12,10 @@ from torch import Tensor
 from byzflow import Aggregation, Operator
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning.reducer.exchange.reduction import Reduction
+from byzflow_lightning.reducer.faults.evidence import load_evidence, save_evidence
 from byzflow_lightning.reducer.faults.fault_log import (
     FaultLog,
     judge_ranks,
-    load_evidence,
-    save_evidence,
     simulate_ranks,
 )
 from byzflow_lightning.reducer.faults.rank_statistics import choose_sketch_width

@@ -7,7 +7,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import deepcopy
-from dataclasses import asdict, replace
+from dataclasses import replace
 from datetime import UTC, datetime
 from logging import getLogger
 from operator import add, sub
@@ -54,11 +54,8 @@ from byzflow_lightning.reducer.step_audit import (
     NONFINITE,
     RECORD_COUNTS,
     Record,
-    clear_ranks,
     count_excused,
     count_joint_rejections,
-    pack_record,
-    unpack_record,
 )
 
 log = getLogger("byzflow_lightning")
@@ -94,7 +91,6 @@ class FaultLog:
     _earlier_record: Record | None = None  # of the trainings before this one
     _loaded_record: Record | None = None  # of this training's steps before a resume
     _loaded_devices: Mapping[int, str] | None = None  # of a loaded state, by rank, until the training goes on
-    _loaded_exclusions: Mapping[int, Fault] = {}  # by rank, until the aggregator repeats them
     _clipped_steps: Mapping[int, int] = {}  # by rank
     _skip_reasons: frozenset[str] = frozenset()
     _delays: Sequence[str] = ()  # a sentence for each slow rank
@@ -119,6 +115,7 @@ class FaultLog:
         self._places: dict[int, tuple[str, str]] = {}  # rank -> host and device
         self._counts: Counter[tuple[int, str]] = Counter()
         self._episodes: dict[tuple[int, str], tuple[int, int]] = {}  # the last step, and the steps since a quiet time
+        self._loaded_exclusions: dict[int, Fault] = {}  # by rank, until the aggregator repeats them
         self._file_notice = ""
 
     @property
@@ -159,7 +156,6 @@ class FaultLog:
         """Note a backward pass, by which a loop without an optimizer counts its steps."""
         if self._counter is not None:
             self._counter.note_backward()
-        fit_loaded_evidence(self)
         if self._resumed_step is None:
             self._resumed_step = self.step
         self._failures = {
@@ -178,8 +174,7 @@ class FaultLog:
         if not self.is_writer:
             return
         if kind == EXCLUDED and rank in self._loaded_exclusions:  # the new log shows it, but it is no new fault
-            fault = self._loaded_exclusions[rank]
-            self._loaded_exclusions = _omit_ranks(self._loaded_exclusions, {rank})
+            fault = self._loaded_exclusions.pop(rank)
             keep_suspect(self, rank)
             evidence = sanitize_line(evidence, MAX_TEXT_CHARS)
             self._publish_fault(msgspec.structs.replace(fault, time=_format_now(), step=self.step, evidence=evidence))
@@ -403,83 +398,6 @@ def has_loaded_evidence(fault_log: FaultLog) -> bool:
     return fault_log._loaded_devices is not None
 
 
-def save_evidence(fault_log: FaultLog, record: Record) -> dict[str, Any]:
-    """Return what the verdict has of this training, in built-in types. Only the rank that writes knows the faults."""
-    coverage = fault_log._replay_coverage
-    return {
-        "devices": dict(fault_log._loaded_devices or _identify_all_devices(fault_log)),
-        "step": fault_log.step,
-        "first_step": fault_log._resumed_step,
-        "record": pack_record(_count_training(fault_log, record)),
-        "faults": msgspec.to_builtins(list(fault_log._faults)),
-        "counts": dict(fault_log._counts),
-        "episodes": dict(fault_log._episodes),
-        "suspects": dict(fault_log._suspects),
-        "clipped_steps": dict(fault_log._clipped_steps),
-        "skip_reasons": sorted(fault_log._skip_reasons),
-        "common_failure": fault_log._common_failure,
-        "common_rejections": dict(fault_log._common_rejections),
-        "metric_gaps": fault_log._metric_gaps,
-        "replays": coverage and asdict(coverage) | {"seeded_dtypes": sorted(coverage.seeded_dtypes)},
-    }
-
-
-def load_evidence(fault_log: FaultLog, evidence: Mapping[str, Any] | None, record: Record) -> None:
-    """Continue the verdict of `save_evidence`. `record` has the steps of other trainings."""
-    if evidence is None:
-        return
-    fault_log._loaded_devices = None
-    begin_training(fault_log, record)
-    fault_log._loaded_devices = evidence["devices"]
-    fault_log.step = evidence["step"]
-    fault_log._resumed_step = evidence["first_step"]
-    fault_log._loaded_record = unpack_record(evidence["record"])
-    fault_log._faults = msgspec.convert(evidence["faults"], tuple[Fault, ...])
-    fault_log._counts = Counter(evidence["counts"])
-    fault_log._episodes = dict(evidence["episodes"])
-    fault_log._suspects = dict(evidence["suspects"])
-    fault_log._clipped_steps = dict(evidence["clipped_steps"])
-    fault_log._skip_reasons = frozenset(evidence["skip_reasons"])
-    fault_log._common_failure = evidence["common_failure"]
-    fault_log._common_rejections = dict(evidence["common_rejections"])
-    fault_log._metric_gaps = evidence["metric_gaps"]
-    if replays := evidence["replays"]:
-        fault_log._replay_coverage = ReplayCoverage(**replays | {"seeded_dtypes": set(replays["seeded_dtypes"])})
-
-
-def fit_loaded_evidence(fault_log: FaultLog, excluded: Collection[int] = ()) -> None:
-    """Forget the loaded evidence on ranks that have another device, or that the user excludes. Call it in each step.
-
-    With another number of ranks, all of it is forgotten.
-    """
-    saved = fault_log._loaded_devices
-    if saved is None:
-        return
-    fault_log._loaded_devices = None
-    devices = _identify_all_devices(fault_log)
-    if saved.keys() != devices.keys():
-        begin_training(fault_log, fault_log._earlier_record)
-        return
-    cleared = {rank for rank in devices if devices[rank] != saved[rank] or rank in excluded}
-    fault_log._faults = tuple(fault for fault in fault_log._faults if fault.rank not in cleared)
-    fault_log._episodes = {key: value for key, value in fault_log._episodes.items() if key[0] not in cleared}
-    fault_log._suspects = _omit_ranks(fault_log._suspects, cleared)
-    fault_log._clipped_steps = _omit_ranks(fault_log._clipped_steps, cleared)
-    assert fault_log._loaded_record is not None
-    clear_ranks(fault_log._loaded_record, cleared)
-    changes = {fault.rank: fault for fault in fault_log._faults if fault.kind in (EXCLUDED, RETURNED)}
-    fault_log._loaded_exclusions = {rank: fault for rank, fault in changes.items() if fault.kind == EXCLUDED}
-
-
-def _identify_all_devices(fault_log: FaultLog) -> dict[int, str]:
-    ranks = list(fault_log._places)
-    return dict(zip(ranks, identify_devices(fault_log, ranks), strict=True))
-
-
-def _omit_ranks(by_rank: Mapping[int, Any], ranks: Collection[int]) -> dict[int, Any]:
-    return {rank: value for rank, value in by_rank.items() if rank not in ranks}
-
-
 def record_ending(fault_log: FaultLog, error: BaseException | None) -> None:
     """Let the verdict tell the error or the signal that ends the training. None is for a training that goes on."""
     if error is None:
@@ -492,7 +410,7 @@ def record_ending(fault_log: FaultLog, error: BaseException | None) -> None:
         fault_log._ending = f"It was stopped by {type(error).__name__.removesuffix('Exception')}."
 
 
-def _count_training(fault_log: FaultLog, record: Record) -> Record:
+def count_training(fault_log: FaultLog, record: Record) -> Record:
     """Return the counts of this training: without the earlier ones of `record`, and with those before a resume."""
     earlier = fault_log._earlier_record
     if earlier is not None and 0 < earlier.steps <= record.steps:
@@ -530,7 +448,7 @@ def judge_ranks(
 
     `jumps` has the evidence of jumps that are not reported yet, by rank.
     """
-    record = _count_training(fault_log, record)
+    record = count_training(fault_log, record)
     if not (fault_log.is_writer and (record.steps or fault_log._faults)):
         return None if fault_log._places else fault_log._spawned_verdict
     excuses = {reason: count_excused(record, reason) for _, reason in record._excuses}

@@ -31,12 +31,12 @@ from byzflow_lightning.reducer.exchange.rank_history import list_excluded_rows
 from byzflow_lightning.reducer.exchange.reduction import Reduction
 from byzflow_lightning.reducer.exchange.shard_check import CheckedShards
 from byzflow_lightning.reducer.faults.biases import BiasLog
+from byzflow_lightning.reducer.faults.evidence import fit_loaded_evidence
 from byzflow_lightning.reducer.faults.exclusions import ClippingLog, ExclusionLog, HistoryEvidence, select_strongest
 from byzflow_lightning.reducer.faults.fault_log import (
     FaultLog,
     count_clipped,
     count_failures,
-    fit_loaded_evidence,
     gather_texts,
     keep_suspect,
     list_global_ranks,
