@@ -2,6 +2,10 @@
 
 The server knows the summed gradient at its last model, and the curvature there. One step of Newton's method then
 estimates the pooled fit without the ridge term, and the inverse curvature gives its standard errors.
+
+A model here is (outputs, inputs + 1): one row for each output, with its intercept last. `fit.curvature` is square, and
+its row i is the change of the gradient with parameter i. It has the order of a flat model: the weights output by
+output, then all intercepts. With several outputs it omits the first, which is the reference class.
 """
 
 from __future__ import annotations

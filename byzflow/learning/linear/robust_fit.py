@@ -105,7 +105,7 @@ class RobustFit:
     gradient: Tensor = field(default_factory=_make_empty)
     """The sum of the sites' gradients at the result, (d,)."""
     curvature: Tensor = field(default_factory=_make_empty)
-    """The change of that sum with each of the last parameters, (probes, probes)."""
+    """The change of that sum with each of `Shape.probes`, one in each row: (probes, probes)."""
 
     @property
     def is_on_trial(self) -> bool:
