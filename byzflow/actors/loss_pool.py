@@ -13,10 +13,10 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import torch
 
+from byzflow.actors.allowlist import EXCLUSIVE
 from byzflow.actors.backend import Backend
 from byzflow.actors.calls import task_group
 from byzflow.actors.host import Host, here
-from byzflow.actors.offers import EXCLUSIVE
 from byzflow.actors.pool import ActorPool
 from byzflow.actors.round_pool import RoundPool
 from byzflow.actors.subtask import SubTask

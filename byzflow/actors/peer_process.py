@@ -21,10 +21,10 @@ from typing import Any
 
 import msgspec
 
+from byzflow.actors.allowlist import Allowlist
 from byzflow.actors.calls import await_shielded
 from byzflow.actors.child_process import start_child
 from byzflow.actors.data_folders import set_data_folders
-from byzflow.actors.offers import Allowlist
 from byzflow.actors.remote import LinkWorker
 from byzflow.actors.rpc import Rpc
 from byzflow.actors.sessions import Sessions

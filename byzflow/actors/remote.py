@@ -10,10 +10,10 @@ from functools import cached_property
 from inspect import getattr_static, iscoroutinefunction
 from typing import Any
 
+from byzflow.actors.allowlist import EXCLUSIVE, Allowlist
 from byzflow.actors.backend import Backend
 from byzflow.actors.host import Host, Route
 from byzflow.actors.mailbox import Message
-from byzflow.actors.offers import EXCLUSIVE, Allowlist
 from byzflow.actors.rpc import CALL_KINDS, CANCEL_TIMEOUT_S, MAX_OPEN_REQUESTS, Rpc
 from byzflow.errors import ActorError, WorkerDied, WorkerGone
 from byzflow.transport.link import Link

@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
+from byzflow.actors.allowlist import get_import_name, get_remote_methods, import_by_name
 from byzflow.actors.data_folders import resolve_data_folders
 from byzflow.actors.host import Route
-from byzflow.actors.offers import get_import_name, get_remote_methods, import_by_name
 from byzflow.actors.peer_process import PeerLimits, PeerProcess
 from byzflow.actors.remote import LinkBackend
 from byzflow.actors.rpc import Rpc

@@ -293,3 +293,12 @@ class Grouping:
 
     def _find_first_trainer(self, group: Sequence[NodeId]) -> NodeId:
         return next((node for node in group if node in self._trainers), group[0])
+
+
+def restore_grouping(grouping: Grouping | None, checkpoint: Mapping[str, Any], file: object) -> None:
+    """Load a checkpoint's clusters, if it has any. One without the key "clusters" fits every run."""
+    stored = checkpoint.get("clusters")
+    if "clusters" in checkpoint and (stored is None) != (grouping is None):
+        raise FederationError(f"only one of {file} and this run has clusters: use another folder")
+    if grouping is not None and stored is not None:
+        grouping.load_state(stored)

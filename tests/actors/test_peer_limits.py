@@ -15,8 +15,8 @@ import pytest
 import torch
 
 from byzflow.actors import resolve
+from byzflow.actors.allowlist import Allowlist
 from byzflow.actors.conformance import Account, echo
-from byzflow.actors.offers import Allowlist
 from byzflow.actors.rpc import Rpc
 from byzflow.actors.tcp import ActorServer
 from byzflow.errors import ActorError, SpecError, WorkerDied

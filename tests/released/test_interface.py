@@ -24,7 +24,12 @@ pytestmark = [
 ]
 
 # Breaks that stay, each with its reason. `*` stands for any text.
-ACCEPTED: dict[str, str] = {}
+ACCEPTED = {
+    "*(local): its default was (), is None": "`local=()` now declares that a peer has no head of its own",
+    "byzflow_flower.Robust(function_metrics): is gone": "a metric function gets the clients' own values",
+    "byzflow_lightning.RobustDDP*(metrics): is gone": "a logged name has its plain value, and robust/NAME the trimmed",
+    "key data.screening: is gone": "the user names the columns to exclude",
+}
 
 
 @pytest.fixture(scope="module")

@@ -297,8 +297,12 @@ class RobustRanks(Base):
         too, since the other ranks need this one within it. It counts neither for gradients nor for metrics.
         """
         if self._run is None or self._run.trainer.predicting:
-            return super().batch_to_device(batch, *args, **kwargs)
-        return self._failures.move_or_repeat_batch(super().batch_to_device, batch, *args, **kwargs)
+            return self.move_batch(batch, *args, **kwargs)
+        return self._failures.move_or_repeat_batch(self.move_batch, batch, *args, **kwargs)
+
+    def move_batch(self, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        """Move a batch as Lightning does."""
+        return super().batch_to_device(batch, *args, **kwargs)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run a training step. If it fails, this rank has no gradient, and continues with the others."""
