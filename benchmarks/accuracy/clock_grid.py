@@ -52,7 +52,7 @@ class ClockGrid(Grid):
         """Let `Robust` use this clock."""
         with ExitStack() as stack:
             for module in "grace", "stragglers":
-                stack.enter_context(mock.patch(f"byzflow_flower.robust.{module}.time", self))
+                stack.enter_context(mock.patch(f"byzflow_flower.robust.waits.{module}.time", self))
             stack.enter_context(
                 mock.patch("byzflow_flower.robust.waits.waiting.QUIET_SECONDS", 0)
             )  # no node comes later

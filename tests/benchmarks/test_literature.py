@@ -69,7 +69,7 @@ def test_rare_positives_are_scored_by_the_auc_and_validated_by_the_unweighted_lo
     )
     x, y = clients.data.validation
     assert y.float().mean() < 0.1
-    loss = receiver.aggregator.receiver.server_loss(receiver.vectors[0])
+    loss = receiver.aggregator.server_loss(receiver.vectors[0])
     assert loss == pytest.approx(cross_entropy(compute_logits(x), y).item(), rel=1e-4)
 
 

@@ -200,7 +200,8 @@ def test_a_run_of_0_15_without_aggregation_keeps_its_model_and_exchange(tmp_path
     stored = load_state(tmp_path / "run" / "federation.safetensors")
     assert (stored["aggregator"], stored["exchange"]) == ("mean", "gradients")
     for further_rounds, done in ((0, 3), (1, 4), (1, 5)):
-        federation = build_federation(config.load(tmp_path / "run.toml", ["federation.resume=true"]), "star")
+        settings = ["federation.resume=true", "federation.rounds=5"]
+        federation = build_federation(config.load(tmp_path / "run.toml", settings), "star")
         history = federation.train(further_rounds)
         assert (federation.aggregator, federation.exchange, len(history)) == (
             format_rule("fifth", 1),

@@ -240,10 +240,13 @@ def test_arrays_of_an_evaluation_reach_a_step_of_the_app_unless_it_fails_on_them
     np.testing.assert_array_equal(robust.total, np.full((2, 2), total), strict=True)
 
 
-def test_missing_clients_do_not_vote_with_the_model_where_replies_are_differences():
-    class FedAvgThatMustNotStep(FedAvg):
+@pytest.mark.parametrize(("differences", "replies"), [("*", 3), (None, 2)])
+def test_missing_clients_do_not_vote_with_the_model_where_replies_are_differences(differences, replies):
+    class RecordingFedAvg(FedAvg):
         def aggregate_train(self, server_round, replies):
-            raise AssertionError("it would add a part of the model to the model")
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            self.received = np.concatenate([values.ravel() for values in to_numpy(arrays).values()])
+            return arrays, metrics
 
     small = make_client(
         lambda message, arrays, metrics: make_reply(
@@ -251,16 +254,21 @@ def test_missing_clients_do_not_vote_with_the_model_where_replies_are_difference
         )
     )
     robust, start = (
-        Robust(FedAvgThatMustNotStep(), f=2),
+        Robust(RecordingFedAvg(), f=2, differences=differences),
         to_record({name: v + 5 for name, v in to_numpy(make_initial_model()).items()}),
     )
     run_strategy(
         robust,
-        GridWithLostReplies(make_grid(hostile=dict.fromkeys(range(CLIENTS), small)), lost=range(103, 107)),
+        GridWithLostReplies(make_grid(hostile=dict.fromkeys(range(CLIENTS), small)), lost=range(100 + replies, 107)),
         1,
         start,
     )
-    assert "seem to send differences" in robust.audit[0].kept_model
+    if differences is None:
+        assert "most look like differences" in robust.audit[0].kept_model
+        assert not hasattr(robust, "received")
+    else:
+        assert robust.audit[0].votes
+        assert 0 < np.abs(robust.received).max() <= 0.0101  # the model's values are near 5
 
 
 def test_without_a_cap_the_plain_mean_ignores_claims_also_for_a_step_of_the_app():

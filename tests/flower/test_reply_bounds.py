@@ -9,7 +9,7 @@ import pytest
 from flwr.app import ConfigRecord, Error, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from byzflow.errors import FederationError, RowsError, SpecError
+from byzflow.errors import FederationError, SpecError
 from byzflow.registry.spec import parse
 from byzflow_flower import ClientLoss, Robust
 from byzflow_flower.arrays.sent_model import SentModel
@@ -178,19 +178,6 @@ def test_a_metric_function_that_fails_on_any_values_of_the_usual_form_ends_the_r
             call_with_fallbacks(lambda values: 1 / 0, [1], lambda: protected, type)
     else:
         assert call_with_fallbacks(lambda values: 1 / 0, [1], lambda: protected, type) == {}
-
-
-def make_inner_strategy(strategy):
-    inner = Robust(strategy, "median", f=2)._run.wrapped
-    inner._model = make_model()
-    return inner
-
-
-def test_too_few_replies_that_look_like_differences_skip_the_round():
-    inner = make_inner_strategy(OwnStep())
-    inner.check_missing_votes(make_replies((1, {"a": np.array([-4.0, 0])}), (1, {"a": np.array([inf, 0])})))
-    with pytest.raises(RowsError, match="too few replies for"):
-        inner.check_missing_votes(make_replies((1, {"a": np.array([-3.9, 0])})))
 
 
 def test_f_failing_clients_cannot_end_a_run_whose_model_stays():

@@ -82,10 +82,7 @@ def choose_host(server_loss: object) -> RoundHost:
 
 @dataclass
 class RoundAggregator(StoredPart):
-    """Hands the valid replies of a round to the receiver, and turns its record into an audit.
-
-    `check_missing_votes` raises RowsError if missing clients cannot vote for no change beside these replies.
-    """
+    """Hands the valid replies of a round to the receiver, and turns its record into an audit."""
 
     STORED: ClassVar = {"usual_arrays": "_usual_arrays", "frozen": "frozen_checksums"}
     rule: RoundSettings
@@ -94,7 +91,6 @@ class RoundAggregator(StoredPart):
     participants: Participants
     noise: ServerNoise | None
     server_update: Callable[[ArrayRecord], ArrayRecord] | None
-    check_missing_votes: Callable[[Sequence[Reply]], None]
     reader: ReplyReader
     server_loss: Any
     needs_audit: bool
@@ -237,7 +233,7 @@ class _Replies(RoundUpdates):
         self.examples = [reply.examples for reply in replies]
         self.start = model.sent.arrays
         self.buffer_f = choose_array_f(receiver.operator, receiver.f, len(replies))
-        host.reader.check_replies(model.sent, replies, receiver.f, has_loss=host.server_loss is not None)
+        self._is_readable = host.reader.check_replies(model.sent, replies, receiver.f, host.server_loss is not None)
         keeps_buffers = options.buffer_rule == "server"
         model.differences = host.reader.select_named_arrays(model.sent)
         model.open_buffers = frozenset() if keeps_buffers else model.differences.intersection(model.sent.buffers)
@@ -254,9 +250,9 @@ class _Replies(RoundUpdates):
 
     def aggregate(self, extras: dict[str, Any]) -> Aggregation:
         host = self._host
+        if not self._is_readable:
+            raise RowsError("too few replies, and most look like differences, which only `differences` declares")
         step = self._aggregate_consistently(extras | self._collect_extras())
-        if step.votes and host.reader.patterns is None:  # missing clients have voted for no change
-            host.check_missing_votes(self._replies)
         if host.noise is None:
             return step
         return host.noise.divide_by_sampled(step, len(self._replies), len(host.participants.requests))

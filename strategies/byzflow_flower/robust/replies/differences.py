@@ -66,14 +66,15 @@ class ReplyReader(StoredPart):
             names |= matches
         return frozenset(names)
 
-    def check_replies(self, sent: SentModel, replies: Sequence[Reply], f: int, has_loss: bool) -> None:
+    def check_replies(self, sent: SentModel, replies: Sequence[Reply], f: int, has_loss: bool) -> bool:
         """Raise FederationError if most replies, and more than f, look like differences that nobody has declared.
 
         So f clients can neither cause the refusal, nor prevent it among 2f + 1 by replies that look like weights.
         Only rounds whose replies clearly look like weights count as checked. Beside a tiny model, both look alike.
+        Return False if most replies look like differences, but f clients could have sent them: the round is refused.
         """
         if not self._rounds_to_check:
-            return
+            return True
         near_zero = near_model = 0
         for reply in replies:
             from_zero, from_model = _measure_distances(sent, reply.arrays)
@@ -87,6 +88,7 @@ class ReplyReader(StoredPart):
             )
         if near_model > half:
             self._rounds_to_check -= 1
+        return near_zero <= half
 
 
 def _describe_answers(sent: SentModel, has_loss: bool) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Hashable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
@@ -17,9 +16,8 @@ from flwr.serverapp.strategy import FedXgbBagging, FedXgbCyclic, Strategy
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.aggregation.round.receiver import Receiver
 from byzflow.common.text.name_lists import insert_names, join_names
-from byzflow.errors import ArgumentError, FederationError, RowsError
+from byzflow.errors import ArgumentError, FederationError
 from byzflow.verdicts.rounds import MAX_NAMES
-from byzflow_flower.arrays.arithmetic import compute_norm
 from byzflow_flower.arrays.buffers import compute_mean_buffers, compute_median_buffers
 from byzflow_flower.arrays.sent_model import Arrays
 from byzflow_flower.robust.nodes.participants import Participants
@@ -154,20 +152,6 @@ class InnerStrategy:
             f"{type(self.strategy).__name__}.start is protected only where it calls self.aggregate_train and "
             "self.aggregate_evaluate: do not let it read replies itself"
         )
-
-    def check_missing_votes(self, replies: Sequence[Reply]) -> None:
-        """Raise RowsError if missing clients cannot vote for no change, because replies may be differences.
-
-        Clients of SCAFFOLD and FedNova send such. The model that was sent would be a large change for them.
-        """
-        sent = self._model.sent
-        if not self._own_train:
-            return
-        for reply in replies:
-            weights = {name: reply.arrays[name] for name in sent.weights if name in reply.arrays}
-            # A difference lies much nearer to zero than to the model that was sent.
-            if 2 * compute_norm(weights) < compute_norm(sent.compute_update(weights)) < math.inf:
-                raise RowsError(f"too few replies for {self._own_train}, whose clients seem to send differences")
 
     def finish_training(
         self, result: StepResult, options: RoundOptions, receiver: Receiver, score_f: int
