@@ -28,6 +28,7 @@ FILES = [
 FIGURES = {(file.parents[1].name, file.stem): json.loads(file.read_text(encoding="utf-8")) for file in FILES}
 for _name in ("linear_is_the_pooled_fit", "linear_withstands_a_site"):  # they resume no stored run
     del FIGURES["0.3.0", "stored_tables"][_name]
+del FIGURES["0.16.0", "stored_heads"]["metrics_are_a_clipped_weighted_mean"]  # nor does this one
 WITH_MEANINGS = sorted({release for release, _ in FIGURES}, key=Version)
 list_differences = import_program(TEMPLATE / MEANINGS / "tools.py").list_differences
 

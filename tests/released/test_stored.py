@@ -132,6 +132,9 @@ def run_open_all_script(record: Path, *parts: str) -> None:
 @pytest.mark.parametrize("release", weekly_except(WITH_OPENER, ["7c9663f", "0.3.0", LATEST_RELEASE]))
 def test_files_of_nodes_and_ranks_give_the_same_values(release: str, tmp_path: Path, subtests) -> None:
     copy = shutil.copytree(FOLDER / release, tmp_path / release, copy_function=shutil.copyfile)
+    star = copy / "config" / "star.toml"
+    if "\nperson =" not in star.read_text():  # the changelog's step for a new run on a table
+        star.write_text(star.read_text().replace("\nlabel =", '\nperson = "row"\nlabel ='))
     run_open_all_script(copy, "--write", *WITH_PROCESSES)
     recorded, actual = (json.loads((folder / "expected.json").read_text()) for folder in (FOLDER / release, copy))
     recorded["config"]["star.toml"].get("data", {}).pop("reader", None)  # a removed key, which the file does not set
