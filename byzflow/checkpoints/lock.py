@@ -27,7 +27,7 @@ class RunLock:
         self._file = file
         self._warn = warn
         self._has_warned = False
-        self._is_held = False
+        self._holders = 0
         self._closed_version: object = None
 
     def __enter__(self) -> None:
@@ -38,24 +38,29 @@ class RunLock:
 
     @contextmanager
     def hold(self) -> Iterator[None]:
-        """Hold the lock in a block. It stays held if it was before."""
-        if self._is_held:
+        """Hold the lock in a block. It stays held for any other holder, since the calls of a run may overlap."""
+        self.acquire()
+        try:
             yield
-        else:
-            with self:
-                yield
+        finally:
+            if self._holders > 1:
+                self._holders -= 1
+            else:
+                self.close()
 
     def acquire(self) -> None:
         """Raises FederationError if another run has the lock or has taken over, or if the folder cannot be written."""
         file = self._file
-        if file is None or self._is_held:
-            return
-        self._lock_file(file)
-        if self._closed_version not in (None, identify_version(file)):
-            self._stack.close()
-            raise FederationError(f"a later run has taken over {file.parent}: go on with that one")
-        self._is_held = True
-        _remove_unfinished_saves(file)
+        if file is not None and not self._holders:
+            self._lock_file(file)
+            if self._closed_version not in (None, identify_version(file)):
+                self._stack.close()
+                raise FederationError(
+                    f"a later run has taken over {file.parent}, or its checkpoint has changed: go on with that run, "
+                    "or build a new one"
+                )
+            _remove_unfinished_saves(file)
+        self._holders += 1
 
     def _lock_file(self, file: Path) -> None:
         from filelock import FileLock, Timeout
@@ -77,8 +82,8 @@ class RunLock:
 
     def close(self) -> None:
         with self._stack:
-            if self._is_held and self._file is not None:
-                self._is_held = False
+            holders, self._holders = self._holders, 0
+            if holders and self._file is not None:
                 self._closed_version = identify_version(self._file)
 
 

@@ -362,3 +362,12 @@ def test_a_neighbour_that_was_too_far_for_a_lag_stays_suspect_after_a_resume(tmp
     whole, resumed = asyncio.run(train(build(), 8)), asyncio.run(train(build(**saving), 0))
     assert 7 in whole
     assert resumed == whole
+
+
+def test_another_way_to_read_the_same_samples_keeps_the_best_round(tmp_path):
+    keys = {"model.keep": "best", "metrics.every": 1, "training.lr": 5.0, "federation.rounds": 9}
+    whole, stopped = make_folder(tmp_path / "whole"), make_folder(tmp_path / "stopped")
+    expected = describe_result(whole, keys)
+    assert int(expected[1]) < 9
+    stop_after(stopped, keys, 8)
+    assert describe_result(stopped, keys | {"data.encoding": "utf-8", "data.header": True}) == expected

@@ -3,6 +3,8 @@
 import asyncio
 import errno
 import os
+import threading
+from contextlib import ExitStack
 
 import pytest
 import torch
@@ -48,6 +50,46 @@ def test_a_round_holds_the_lock_only_while_it_runs(tmp_path):
 
     assert asyncio.run(run_cells()) == 3
     assert is_locked_in_step == [True, True]
+
+
+def test_the_lock_stays_held_until_the_last_of_overlapping_calls_ends(tmp_path):
+    lock, other = RunLock(tmp_path / "run", print), RunLock(tmp_path / "run", print)
+    with ExitStack() as second_call:
+        with lock.hold():
+            second_call.enter_context(lock.hold())
+        with pytest.raises(FederationError, match="in use"):
+            other.acquire()
+    with other:
+        pass
+
+
+def test_a_round_that_is_cancelled_while_it_saves_does_not_lock_out_its_run(tmp_path, monkeypatch):
+    async def interrupt_cell():
+        federation, loop = make_federation(tmp_path), asyncio.get_running_loop()
+        await federation.round()
+        folder, is_cancelled, is_written = federation._saver.folder, threading.Event(), asyncio.Event()
+
+        def cancel_and_save(*arguments, save=folder.save):
+            loop.call_soon_threadsafe(cell.cancel)
+            is_cancelled.wait()
+            save(*arguments)
+            loop.call_soon_threadsafe(is_written.set)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(folder, "save", cancel_and_save)
+            cell = asyncio.create_task(federation.round())
+            while not cell.cancelling() and not cell.done():
+                await asyncio.sleep(0)
+            await asyncio.sleep(0)  # the cell handles it
+            is_cancelled.set()
+            await is_written.wait()
+        with pytest.raises(asyncio.CancelledError):
+            await cell
+        await federation.round()
+        await federation.stop()
+        return len(federation.history)
+
+    assert asyncio.run(interrupt_cell()) == 3
 
 
 @pytest.mark.parametrize("code", [errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP])

@@ -8,6 +8,7 @@ from logging import getLogger
 from pathlib import Path
 from typing import Any
 
+from byzflow.actors.calls import await_shielded, wait_ignoring_errors
 from byzflow.aggregation.state import as_checkpoint_error, load_state
 from byzflow.checkpoints.lock import RunLock
 from byzflow.checkpoints.run_folder import RunFolder, Warn, WarnOnce, list_changed_settings
@@ -25,6 +26,8 @@ from byzflow.upgrade.checkpoints import read_writer_state, upgrade_checkpoint
 from byzflow.upgrade.rules import can_follow
 
 MODEL_WRITER, PROBES = "model_writer", "probe_rounds"
+# These only say where and how the samples are read. The digest shows whether they are others.
+READING_KEYS = {"data.name", "data.description", "data.encoding", "data.decimal", "data.header", "data.missing"}
 
 
 class RunSaver:
@@ -85,7 +88,7 @@ class RunSaver:
             changes = list_changed_settings(facts.settings, self._settings._settings)
             if changes:
                 self._warn(f"the run goes on after round {self.rounds} with changes: {'; '.join(changes.values())}")
-            keys = changes.keys() - {"data.name"}  # a file may be renamed, since the digest compares its samples
+            keys = changes.keys() - READING_KEYS
             has_other_data = DATA_DIGEST in keys or any(key.startswith("data.") for key in keys)
             self._restore_writer(saved, keeps_best=not has_other_data and "metrics.score" not in changes)
             return _begin_new_epochs(saved) if has_other_data else saved
@@ -141,7 +144,14 @@ class RunSaver:
         content[MODEL_WRITER] = None if self._writer is None else self._writer.state()
         content[PROBES] = self.probes.state()
         reports = [*self._history]
-        await asyncio.to_thread(self.folder.save, content, lambda: self._reports.store_reports(reports, running))
+        writing = asyncio.create_task(
+            asyncio.to_thread(self.folder.save, content, lambda: self._reports.store_reports(reports, running))
+        )
+        try:
+            await await_shielded(writing)
+        except asyncio.CancelledError:  # the thread goes on, and the caller must hold the lock until it has written
+            await wait_ignoring_errors(writing)
+            raise
         self.rounds = rounds
 
     def _describe_run(self) -> dict[str, Any]:
