@@ -66,7 +66,9 @@ def test_models_with_their_start_give_the_result_of_differences(dtype, validates
     assert model["1.num_batches_tracked"] == 6
 
 
-@pytest.mark.parametrize("options", [{}, {"f": 0}, {"aggregator": "nnm | auto"}, {"server_loss": torch.sum}], ids=",".join)
+@pytest.mark.parametrize(
+    "options", [{}, {"f": 0}, {"aggregator": "nnm | auto"}, {"server_loss": torch.sum}], ids=",".join
+)
 def test_auto_needs_the_start(options):
     with pytest.raises(ArgumentError, match=r"start=model.*start=0"):
         byzflow.RobustServer(**options).aggregate(dict.fromkeys(range(5), torch.ones(2)))
