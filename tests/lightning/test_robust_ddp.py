@@ -164,7 +164,7 @@ def test_audit_metrics_reach_the_logger() -> None:
 def test_a_stateful_aggregator_resumes_exactly() -> None:
     assert len(run_scenario(scenarios.resume_stateful_aggregators)) == 4
     for name, report in run_scenario(scenarios.resume_stateful_aggregators).items():
-        assert report.pop("verdict") == "Verdict of steps 5 to 9"
+        assert report.pop("verdict") == "Verdict of steps 0 to 9"
         assert report == {"exact": True, "went on": True, "identical": True, "remembers": True}, name
     assert re.match(r"SpecError.*momentum.*5 ranks.* 4", run_scenario(scenarios.resume_with_other_world_size))
 

@@ -24,8 +24,8 @@ def save_evidence(fault_log: FaultLog, record: Record) -> dict[str, Any]:
         "first_step": fault_log._resumed_step,
         "record": pack_record(count_training(fault_log, record)),
         "faults": msgspec.to_builtins(list(fault_log._faults)),
-        "counts": dict(fault_log._counts),
-        "episodes": dict(fault_log._episodes),
+        "counts": list(fault_log._counts.items()),
+        "episodes": list(fault_log._episodes.items()),
         "suspects": dict(fault_log._suspects),
         "clipped_steps": dict(fault_log._clipped_steps),
         "skip_reasons": sorted(fault_log._skip_reasons),
@@ -47,7 +47,7 @@ def load_evidence(fault_log: FaultLog, evidence: Mapping[str, Any] | None, recor
     fault_log._resumed_step = evidence["first_step"]
     fault_log._loaded_record = unpack_record(evidence["record"])
     fault_log._faults = msgspec.convert(evidence["faults"], tuple[Fault, ...])
-    fault_log._counts = Counter(evidence["counts"])
+    fault_log._counts = Counter(dict(evidence["counts"]))
     fault_log._episodes = dict(evidence["episodes"])
     fault_log._suspects = dict(evidence["suspects"])
     fault_log._clipped_steps = dict(evidence["clipped_steps"])
