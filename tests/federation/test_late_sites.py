@@ -113,7 +113,7 @@ def test_a_slow_site_sets_no_pace_and_a_liar_no_metric(tmp_path, monkeypatch):
     asyncio.run(run_nodes())
     assert not any(3 in report.sites for report in server.history[:-1])
     for report in (report for report in server.history if report.metrics):
-        assert report.metrics["accuracy"] == report.sites[0]["accuracy"]
+        assert report.metrics["robust/accuracy"] == report.sites[0]["accuracy"]
     assert server.history[-1].metrics
     assert read_saved_round(tmp_path / "model.safetensors") > 1
 

@@ -13,6 +13,7 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import torch
@@ -126,7 +127,8 @@ def test_a_restarted_server_ends_with_the_model_of_a_run_without_a_crash(tmp_pat
         for link in [line.link for line in crashed.network.lines.values()]:
             link.refuse("a crash")
         crashed.network.post = lambda *arguments: None  # type: ignore[method-assign]
-        crashed._saver.rounds = 20  # nor does a crash save anything
+        crashed._complete_checkpoint = AsyncMock()  # type: ignore[method-assign]  # nor does a crash save anything
+        crashed._saver.rounds = 20
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
         server = Server(deployment)
@@ -184,6 +186,9 @@ def test_a_slow_disk_stalls_no_link_and_the_file_is_the_round_s_state(
         loop = asyncio.get_running_loop()
 
         def save_state_slowly(path: Any, state: dict[str, Any]) -> None:
+            if len(rounds) == 3:  # the run's end adds the last round's report
+                save(path, state)
+                return
             writing.append(1)
             assert len(writing) == 1
             asyncio.run_coroutine_threadsafe(assert_saved_model_is_served(len(rounds)), loop).result(

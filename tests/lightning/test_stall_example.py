@@ -1,4 +1,4 @@
-"""The example of the guide under the real torchrun: the lost rank is named, and the restart repeats at most one step."""
+"""The guide's example under the real torchrun: the lost rank is named, and the restart repeats at most one step."""
 
 import re
 import subprocess
