@@ -27,7 +27,7 @@ OTHER_VALUES: Mapping[str, Any] = {
     "federation.topology": "mesh", "federation.exchange": "gradients", "nodes.count": 7, "data.name": "digits",
     "data.partition": "iid", "data.train": 150, "model.name": "mlp", "training.momentum": 0.2, "attack.name": "ipm",
     "training.worker_momentum": 0.9, "training.milestones": [1], "aggregation.aggregator": "median",
-    "training.lr_decay": 0.1, "training.class_weights": {"1": 5.0}, "data.label": None,
+    "training.lr_decay": 0.1, "training.class_weights": {"1": 5.0}, "data.label": None, "data.person": None,
     "training.optimizer": "adam", "training.lr_schedule": "cosine", "training.augment": ["crop", "flip"],
 }  # fmt: skip
 """Another value of keys for which none of ANY would do."""

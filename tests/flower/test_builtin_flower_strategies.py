@@ -72,7 +72,7 @@ def test_one_claim_owns_the_loss_that_every_strategy_of_flowers_reports(flower_s
     flower_loss = run_strategy(flower_strategy(), make_grid(hostile=hostile), 1).train_metrics_clientapp[1]["loss"]
     robust_loss = run_strategy(
         Robust(FedAvg(), EQUIVALENT_SPECS[flower_strategy]), make_grid(hostile=hostile), 1
-    ).train_metrics_clientapp[1]["loss"]
+    ).train_metrics_clientapp[1]["robust-loss"]
     assert flower_loss == pytest.approx(-7, abs=1e-3)
     assert (robust_loss > 0) == (flower_strategy is not FedAvg)  # the plain mean tolerates no liar
 

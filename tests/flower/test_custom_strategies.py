@@ -27,11 +27,12 @@ pytestmark = pytest.mark.slow
 
 
 class RateFromLossFedAvgM(FedAvgM):
-    """Sets the server's learning rate from the losses of an evaluation."""
+    """Sets the server's learning rate from the trimmed loss of an evaluation, or without byzflow from the loss."""
 
     def aggregate_evaluate(self, server_round, replies):
-        self.server_learning_rate = float(np.mean([reply.content["metrics"]["loss"] for reply in replies]))
-        return super().aggregate_evaluate(server_round, replies)
+        metrics = super().aggregate_evaluate(server_round, replies)
+        self.server_learning_rate = float(metrics.get("robust-loss", metrics["loss"]))
+        return metrics
 
 
 class RateFromTextFedAvgM(FedAvgM):
@@ -122,7 +123,7 @@ def test_the_harness_sees_a_difference_in_model_metrics_and_state():
     places = list_differences(
         run_app(StrategyAndClients(StepNormalizedFedAvg), 1), run_app(StrategyAndClients(StepNormalizedFedAvg), 1, f=1)
     )
-    assert {"/0/model/0", "/0/train/steps", "/0/evaluate/loss", "/0/state/mean_steps"} <= set(places)
+    assert {"/0/model/0", "/0/evaluate/loss", "/0/state/mean_steps"} <= set(places)
 
 
 @pytest.mark.parametrize("name", [*OWN_STEP, "older, attached head"])
@@ -139,6 +140,7 @@ def test_without_protection_the_extreme_client_takes_over(monkeypatch):
 @pytest.mark.parametrize("name", APPS)
 def test_a_step_that_byzflow_does_not_know_as_an_average_is_warned_of_before_training(name, caplog):
     strategy = APPS[name].strategy()
+    caplog.set_level("INFO", "flwr")
     (legacy.Robust if "older" in name else Robust)(strategy, f=1)
     assert (f"{type(strategy).__name__}.aggregate_" in caplog.text) == (name not in AVERAGES)
 

@@ -107,6 +107,12 @@ class InnerStrategy:
             logger.warning("%s", text)
         if text := self._describe_own_loop():
             logger.info("%s", text)
+        if not self.is_plain_mean and (step := wrapping.find_custom_step(self.strategy, ["aggregate_evaluate"])):
+            logger.info(
+                "%s gets each client's own values, which one client can falsify. Let only robust-NAME in the result "
+                "of super().aggregate_evaluate steer the training",
+                step,
+            )
         if not self._own_train:
             other = wrapping.find_unknown_aggregate_method(self.strategy)
             if other:

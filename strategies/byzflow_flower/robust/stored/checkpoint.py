@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from logging import getLogger
 from pathlib import Path
 from typing import Any, Protocol, cast
@@ -12,7 +13,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
-from byzflow.aggregation.state import as_checkpoint_error, get_previous_path, has_checkpoint, read_state_file
+from byzflow.aggregation.state import as_checkpoint_error, has_checkpoint
 from byzflow.checkpoints.global_model import GLOBAL_MODEL_FILE, encode_global_model
 from byzflow.checkpoints.run_folder import ACCOUNTANT, DISCARDED, FLOWER_FILE, RunFolder, WarnOnce
 from byzflow.common.arrays.partial_state import FROZEN_KEY
@@ -32,6 +33,8 @@ from byzflow_flower.upgrade import upgrade_checkpoint
 
 logger = getLogger("flwr")  # Flower's own
 Evaluate = Callable[[int, ArrayRecord], MetricRecord | None]
+
+EARLIER_MODEL = "earlier_model_sha256"  # of the model file, when the checkpoint was written
 
 
 class AttackingGrid(Protocol):
@@ -55,29 +58,26 @@ def prepare_checkpoint_file(folder: str | Path) -> Path:
 class _ModelFile:
     """The model beside a checkpoint. A file of that name is kept unless it has the model of the saved run."""
 
-    def __init__(self, checkpoint: Path) -> None:
+    def __init__(self, checkpoint: Path, saved: Mapping[str, Any]) -> None:
         self._path = checkpoint.with_name(GLOBAL_MODEL_FILE)
-        is_file = self._path.is_file()
-        # After a kill between the two writes, the file has the round before the checkpoint's.
-        self._is_foreign = is_file and not any(map(self._has_model_of, [checkpoint, get_previous_path(checkpoint)]))
+        self.sha256 = ""  # of the file, if it is this run's
+        with suppress(OSError):
+            content = self._path.read_bytes()
+            sha256 = hashlib.sha256(content).hexdigest()
+            # After a kill between the two writes, the file has the round before the checkpoint's.
+            if sha256 == saved.get(EARLIER_MODEL) or (saved and content == encode_global_model(saved["model"])):
+                self.sha256 = sha256
 
-    def write(self, model: ArrayRecord) -> bytes:
-        """Return the file's new content. Raises NotWritten."""
+    def write(self, model: ArrayRecord) -> None:
+        """Raises NotWritten."""
         content = encode_global_model({name: array.numpy() for name, array in model.items()})
         try:
-            if self._is_foreign and self._path.is_file():
+            if not self.sha256 and self._path.is_file():
                 keep_earlier_result(self._path)
-            self._is_foreign = False
             replace_file(self._path, content)
         except OSError as error:
             raise NotWritten(f"{self._path} is not written: {error.strerror}") from None
-        return content
-
-    def _has_model_of(self, checkpoint: Path) -> bool:
-        try:
-            return self._path.read_bytes() == encode_global_model(read_state_file(checkpoint).get("model", {}))
-        except (CheckpointError, OSError):
-            return False
+        self.sha256 = hashlib.sha256(content).hexdigest()
 
 
 class ResumableRun(Strategy):
@@ -123,11 +123,12 @@ class ResumableRun(Strategy):
         self._save_failure = WarnOnce(logger.warning)
         self._model_checked = False
         self._log_was_disabled = logger.disabled
-        if has_checkpoint(self.file):
-            self._restore(folder.load(upgrade_checkpoint, is_private=noise is not None))
+        saved = folder.load(upgrade_checkpoint, is_private=noise is not None) if has_checkpoint(self.file) else {}
+        if saved:
+            self._restore(saved)
         else:
             logger.info("Each round is saved to %s", self.file)
-        self._model_file = _ModelFile(self.file)
+        self._model_file = _ModelFile(self.file, saved)
         self._lacks_first_save = folder.begin()
         self.finished = folder.resumed_rounds
         self._trail.abandoned = folder.abandoned
@@ -247,7 +248,8 @@ class ResumableRun(Strategy):
         if not self.model:  # a strategy's own loop may have called no step
             return
         with self._save_failure.catch():
-            self._trail.record_model(hashlib.sha256(self._model_file.write(self.model)).hexdigest())
+            self._model_file.write(self.model)
+            self._trail.record_model(self._model_file.sha256)
 
     def close(self) -> None:
         """Enable Flower's log again, also if the run ends among its finished rounds."""
@@ -277,6 +279,7 @@ class ResumableRun(Strategy):
             "strategy": {str(index): state.collect_changes() for index, state in enumerate(self._states)},
             "kept": {"nodes": self._run.nodes.get_state(), "memory": self._run.collect_state(self.strategy)},
             ACCOUNTANT: None if self._noise is None else self._noise.dump_accountant(),
+            EARLIER_MODEL: self._model_file.sha256,
         }
         if checksums := self._run.aggregator.frozen_checksums:
             state["metadata"] = {FROZEN_KEY: checksums}
