@@ -16,9 +16,8 @@ import numpy as np
 import torch
 
 from byzflow.common.system import create_memory_file
-from byzflow.transport.buffers import Bytes
+from byzflow.transport.buffers import Bytes, compute_aligned_offsets
 
-ALIGNMENT_BYTES = 64  # vector loads do not cross cache lines
 MIN_SLOT_BYTES = 1 << 16
 MAX_FREE_BYTES = 1 << 28
 # A value that stays in its slot holds a memory mapping, and Linux allows a process 65,530. Other values are copied.
@@ -48,15 +47,6 @@ def map_shared_file(fd: int) -> Bytes:
     size = os.fstat(fd).st_size
     memory: Bytes = torch.from_file(f"/proc/self/fd/{fd}", shared=True, size=size, dtype=torch.uint8).numpy()
     return memory
-
-
-def compute_aligned_offsets(sizes: Sequence[int]) -> tuple[list[int], int]:
-    """Return the aligned offsets of buffers of these sizes in one slot, and the end of the last one."""
-    offsets, end = [], 0
-    for size in sizes:
-        offsets.append(end)
-        end += -(-size // ALIGNMENT_BYTES) * ALIGNMENT_BYTES
-    return offsets, end
 
 
 class Arena:

@@ -6,15 +6,26 @@ Fresh memory is the most expensive part of receiving a large array: the system h
 from __future__ import annotations
 
 import threading
+from collections.abc import Sequence
 from typing import Any
 from weakref import finalize
 
 import numpy as np
 
+ALIGNMENT_BYTES = 64  # vector loads do not cross cache lines
 MIN_POOLED_BYTES = 1 << 20  # the heap is as fast for smaller buffers
 MAX_FREE_BYTES = 1 << 28
 
 Bytes = np.ndarray[Any, np.dtype[np.uint8]]
+
+
+def compute_aligned_offsets(sizes: Sequence[int]) -> tuple[list[int], int]:
+    """Return the aligned offsets of buffers of these sizes in one block, and the end of the last one."""
+    offsets, end = [], 0
+    for size in sizes:
+        offsets.append(end)
+        end += -(-size // ALIGNMENT_BYTES) * ALIGNMENT_BYTES
+    return offsets, end
 
 
 class BufferPool:

@@ -11,7 +11,8 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from byzflow.errors import LinkClosed
-from byzflow.transport.arena import Arena, Mirror, compute_aligned_offsets
+from byzflow.transport.arena import Arena, Mirror
+from byzflow.transport.buffers import compute_aligned_offsets
 from byzflow.transport.link import Frame, Link
 from byzflow.transport.objects import pickle_frame, unpickle_frame
 from byzflow.transport.stream_link import MAX_QUEUED_FRAMES, StreamLink

@@ -23,7 +23,7 @@ import torch
 
 from byzflow.common.arrays.numerics import view_as_bytes
 from byzflow.errors import WireError
-from byzflow.transport.arena import compute_aligned_offsets
+from byzflow.transport.buffers import compute_aligned_offsets
 from byzflow.transport.link import Frame
 
 MAGIC = b"bzf1"
