@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from byzflow.common.attributes import StoredPart
-from byzflow.errors import sanitize_line
+from byzflow.errors import CheckpointError, sanitize_line
 from byzflow.records.record import RoundRecord
 from byzflow.records.tables import share_tables
 from byzflow.records.writer import RecordWriter
@@ -144,11 +144,11 @@ class RoundLog(LoggedFindings):
         return torch.frombuffer(bytearray(zlib.compress(text.encode(), 1)), dtype=torch.uint8)
 
     def unpack_evidence(self, packed: Tensor) -> None:
-        """Continue from a result of `pack_evidence`. Raises ValueError for other bytes."""
+        """Continue from a result of `pack_evidence`. Raises CheckpointError for other bytes."""
         try:
             evidence = json.loads(zlib.decompress(packed.numpy(force=True).tobytes()))
         except zlib.error as error:
-            raise ValueError(f"invalid evidence: {error}") from None
+            raise CheckpointError(f"the stored evidence of the verdict is damaged: {error}") from None
         self.rounds = [Round(**fields) for fields in evidence["rounds"]]
         self._num_forgotten = int(evidence["forgotten"])
 

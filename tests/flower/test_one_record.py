@@ -99,8 +99,8 @@ def test_three_hosts_get_the_same_records(options, monkeypatch):
     run_round = Receiver.run_round
     runs = []
 
-    def keep_record(receiver, updates):
-        step, record = run_round(receiver, updates)
+    def keep_record(receiver, *arguments):
+        step, record = run_round(receiver, *arguments)
         runs[-1].append((describe_record(record), record.weights))
         return step, record
 

@@ -36,6 +36,8 @@ TRANSIENT = {
     "_board",
     "_standings",
     "_step",
+    "_has_loss",
+    "has_opened_checkpoint",
 }
 
 
