@@ -137,7 +137,8 @@ def test_files_of_nodes_and_ranks_give_the_same_values(release: str, tmp_path: P
         star.write_text(star.read_text().replace("\nlabel =", '\nperson = "row"\nlabel ='))
     run_open_all_script(copy, "--write", *WITH_PROCESSES)
     recorded, actual = (json.loads((folder / "expected.json").read_text()) for folder in (FOLDER / release, copy))
-    recorded["config"]["star.toml"].get("data", {}).pop("reader", None)  # a removed key, which the file does not set
+    for key in "reader", "screening", "person":  # the file sets none: two are removed, and the step adds the third
+        recorded["config"]["star.toml"].get("data", {}).pop(key, None)
     compare = import_program(FOLDER / release / "open_all.py").differences
     for part in WITH_PROCESSES:
         with subtests.test(part):
