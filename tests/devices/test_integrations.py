@@ -189,7 +189,7 @@ def test_lightning_peers_and_their_checkpoints(loss_devices, tmp_path, with_trai
             loaders,
             aggregator="momentum | median",
             f=1,
-            trainer=make_trainer_options(on_gpu) | {"max_steps": 9} if with_trainer else None,
+            trainer=make_trainer_options(on_gpu) | {"max_steps": 9} if with_trainer else False,
             test=make_loader(),
             attackers=[AttackNode("sign_flip")],
             checkpoint=Checkpoint(tmp_path / folder, resume=True),
