@@ -1,0 +1,1 @@
+"""The CPU time that protection adds at each interface, and how it grows."""

@@ -1,0 +1,7 @@
+"""A graph's step and a DDP step."""
+
+from __future__ import annotations
+
+from benchmarks.speed.overhead.timing import Row
+
+ROWS: tuple[Row, ...] = ()
