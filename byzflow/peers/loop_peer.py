@@ -403,9 +403,11 @@ class LoopPeer(LinkedNode):
         super()._on_connect(node)
         self._mismatches.pop(node, None)
         self._dial_reasons.pop(node, None)
-        self.notices.forget_peer(node)
+        self.notices.received.pop(node, None)
         if self.is_over or node in self._leavers:
             return
+        if node in self.notices.sent:  # before any model, so that the next mix knows it
+            self.network.post([node], NOTICE, list(self.notices.sent[node]), max(self._round - 1, 0))
         if self._round:
             self._send_offer([node], Offer(MIXED, self.state), self._round - 1)
         elif self.notices.planned_mixes is not None:

@@ -5,7 +5,7 @@ A notice is a claim, so it never changes a mix. It only reaches the log and the 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from logging import getLogger
 from typing import Any, NamedTuple
@@ -53,7 +53,7 @@ class Notices:
         self.planned_mixes: int | None = None
         self.plans: dict[NodeId, int] = {}
         """The mixes that other peers plan, if they know them."""
-        self._sent: dict[NodeId, Notice] = {}
+        self.sent: dict[NodeId, Notice] = {}
         self._id = id
         self._f = f
         self._idle_rounds = 0
@@ -68,9 +68,14 @@ class Notices:
                 "all the same every_n_steps and max_steps, or the same max_epochs without every_n_steps"
             )
 
-    def forget_peer(self, node: NodeId) -> None:
-        self.received.pop(node, None)
-        self._sent.pop(node, None)
+    def state_dict(self) -> dict[str, Any]:
+        """Return this peer's own notices. The other peers repeat theirs when they connect."""
+        sent = {str(node): notice._asdict() for node, notice in self.sent.items()}
+        return {"sent": sent, "idle_rounds": self._idle_rounds}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.sent = {int(node): Notice(**flags) for node, flags in state.get("sent", {}).items()}
+        self._idle_rounds = state.get("idle_rounds", 0)
 
     def update(self, record: RoundRecord, receivers: Iterable[NodeId], has_trained: bool) -> dict[NodeId, Notice]:
         """Return the notices that this round has changed."""
@@ -79,8 +84,8 @@ class Notices:
         changes = {}
         for node in receivers:
             notice = Notice(is_idle, node in record.excluded, node in (record.suspects or ()))
-            if notice != self._sent.get(node, Notice()):
-                changes[node] = self._sent[node] = notice
+            if notice != self.sent.get(node, Notice()):
+                changes[node] = self.sent[node] = notice
         return changes
 
     def add_findings(self, record: RoundRecord) -> RoundRecord:

@@ -67,6 +67,21 @@ def test_resumed_peers_end_with_the_verdict_of_an_unbroken_run(options, tmp_path
     assert summarize(tmp_path / "0.jsonl") == summarize(unbroken[0])
 
 
+def test_a_resumed_suspect_knows_its_accusers_before_the_first_mix():
+    _, states = run_peers(STOP)
+    has_counted = threading.Barrier(PEERS)
+
+    def run_site(addresses, index):
+        peer = GossipPeer(nn.Linear(20, 5, bias=False), addresses, index, timeout=WAIT_S)
+        peer.load_state_dict(torch.load(io.BytesIO(states[index]), weights_only=True))
+        with peer:
+            accusers = sum(notice.suspects for notice in peer._thread.peer.notices.received.values())
+            has_counted.wait(WAIT_S)
+        return accusers
+
+    assert run_sites(run_site, PEERS) == [0, 0, 0, 0, 4]
+
+
 def test_a_changed_setting_applies_and_the_evidence_begins_anew(caplog):
     _, states = run_peers(STOP)
     peers, _ = run_peers(ROUNDS, states, f=2)
