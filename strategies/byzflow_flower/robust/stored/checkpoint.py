@@ -277,7 +277,7 @@ class ResumableRun(Strategy):
             "rounds": server_round,
             "model": {name: array.numpy() for name, array in self.model.items()},
             "strategy": {str(index): state.collect_changes() for index, state in enumerate(self._states)},
-            "kept": {"nodes": self._run.nodes.get_state(), "memory": self._run.collect_state(self.strategy)},
+            "kept": {"nodes": self._run.nodes.get_state(), "memory": self._run.collect_state()},
             ACCOUNTANT: None if self._noise is None else self._noise.dump_accountant(),
             EARLIER_MODEL: self._model_file.sha256,
         }
