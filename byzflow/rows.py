@@ -24,7 +24,7 @@ from torch import Tensor
 
 from byzflow.common.arrays.array_groups import group_by_type
 from byzflow.common.arrays.flat_arrays import FLOAT_DTYPES as FLOAT_DTYPES
-from byzflow.common.arrays.flat_arrays import FlatArrays, check_storage, join_leaves, read_plain_rows
+from byzflow.common.arrays.flat_arrays import check_storage, join_leaves, read_plain_rows
 from byzflow.common.arrays.flat_arrays import view_as_tensor as view_as_tensor
 from byzflow.errors import RowsError
 from byzflow.layout import CPU, Layout, Leaf, Span, send_to_device
@@ -160,15 +160,6 @@ class Rows(_Arranged):
         """Return rows that hold only these coordinates. They share memory."""
         k, a, b = span
         return Rows(tuple((source[k][a:b],) for source in self.sources), self.layout.only(span))
-
-    @cached_property
-    def _first_leaves(self) -> FlatArrays:
-        return FlatArrays([source[0] for source in self.sources], ())
-
-
-def check_first_leaves(rows: Rows) -> None:
-    """Do `check_storage` for the first leaf of each row. Later calls only compare the sizes of the storages."""
-    rows._first_leaves.check_storages()
 
 
 class Mixed(_Arranged):

@@ -37,7 +37,6 @@ from byzflow.engine.result import Aggregation, FrozenArrays, renumber_frozen
 from byzflow.engine.row_audit import compute_row_weights
 from byzflow.engine.rows_stage import run_rows_operator
 from byzflow.engine.screening import ScreenedMixing, screen_updates
-from byzflow.engine.short_call import run_small_call
 from byzflow.engine.sketch import SKETCH, Sketch, sum_with_sketch
 from byzflow.engine.walk import OPENED_STATE, RowsChainMixer, compute_stage_weights, has_state, needs_norms_at_most
 from byzflow.errors import ByzflowError, ContractError, ExtraError, NeedsWholeRows, NonFiniteRows
@@ -126,21 +125,13 @@ def execute_operator(
     if nonfinite not in ("reject", "raise", "keep"):
         expected = "'reject', 'raise' or 'keep', or 'vote' in byzflow.aggregate"
         raise ExtraError(f"nonfinite must be {expected}, got {nonfinite!r}")
-    is_list = type(rows) is list and len(rows) > 0
-    are_tensors = type(rows[0] if is_list else rows) is Tensor
-    if not are_tensors and not isinstance(rows, AnyRows):
+    if not isinstance(rows, AnyRows):
         returns_vectors = audit is not None and operator.vector_names  # in its state
         may_keep_views = operator.needs_server_loss or returns_vectors  # the user's code may keep a view of the rows
         plain = None
-        if is_list and not may_keep_views:
+        if type(rows) is list and rows and not may_keep_views:
             plain = read_plain_rows(rows, borrow=True)
         rows = Rows.of(rows) if plain is None else Rows(*plain)
-    if are_tensors or isinstance(rows, Rows):
-        result = run_small_call(operator, rows, extras, audit)
-        if result is not None:  # None: this call needs the general path
-            return result
-    if are_tensors:
-        rows = Rows.of(rows)
     return _run_on_rows(operator, rows, nonfinite, extras, audit)
 
 

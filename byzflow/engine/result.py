@@ -81,10 +81,3 @@ def _warn_of_loop(rule: str) -> None:
         "byzflow.RobustServer, which protects better",
         rule,
     )
-
-
-def wrap_value(value: Any, operator: str, n: int) -> Aggregation:
-    """Return `Aggregation(value, operator, n)` in a third of the time: the class holds the other defaults."""
-    result = object.__new__(Aggregation)
-    result.__dict__.update(value=value, operator=operator, n=n, state={})
-    return result

@@ -404,20 +404,6 @@ def test_the_mean_finds_rows_that_are_not_finite(extreme: float, dtype: torch.dt
         byzflow.parse("mean")(x, nonfinite="raise")
 
 
-@pytest.mark.sweep(quick=12)
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-@pytest.mark.parametrize("before", ["", "nnm |", "arc |", "arc | nnm |"])
-@pytest.mark.parametrize("last", ["krum", "multi_krum", "geometric_median", "caf", "median", "phocas", "mean", "cge"])
-def test_few_coordinates_give_the_same_as_many(before, last, dtype, monkeypatch: pytest.MonkeyPatch) -> None:
-    operator, x = byzflow.parse(before + last, f=2), draw_rows(9, 70, dtype)
-    short = operator.explain(x)
-    monkeypatch.setattr("byzflow.engine.short_call.MAX_ELEMENTS", 0)
-    usual = operator.explain(x)
-    for name in ("value", "weights", "distances", "operator", "n", "rejected", "state"):
-        actual, expected = getattr(short, name), getattr(usual, name)
-        assert torch.equal(actual, expected) if isinstance(expected, torch.Tensor) else actual == expected, name
-
-
 @pytest.mark.sweep(quick=7)
 @needs_kernels
 @pytest.mark.parametrize("extreme", [0.0, 1e30, math.inf, math.nan])
