@@ -11,7 +11,8 @@ import json
 import os
 import shutil
 import warnings
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -32,9 +33,7 @@ State = Mapping[str, Any]
 FORMAT = f"byzflow checkpoint {formats.CHECKPOINT}"
 MAX_DEPTH = 32  # mappings within mappings
 TENSOR, ARRAY, NODES = "$tensor", "$array", "$nodes"
-VECTORS = "$vectors"
-# More vectors share one tensor, since each tensor takes up to 300 bytes of its own.
-MAX_SEPARATE_VECTORS = 2000
+PLAIN_TYPES = {type(None), bool, int, float, str}
 # It joins the parts of a name in a checkpoint without metadata.
 SEPARATOR = "\x1f"
 
@@ -111,7 +110,7 @@ def save_state(path: str | Path, state: State) -> None:
 def encode_state(state: State) -> tuple[str, dict[str, Tensor]]:
     """Return a state as JSON, and the tensors that this text names. Raises CheckpointError as `save_state` does."""
     tensors: dict[str, Tensor] = {}
-    tree = json.dumps(_encode_tree(state, tensors, (), set()))
+    tree = json.dumps(_encode_tree(state, tensors, ()))
     return tree, tensors
 
 
@@ -226,49 +225,82 @@ def get_previous_path(path: Path) -> Path:
     return path.with_name(f"{path.name}.previous")
 
 
-def _encode_tree(value: Any, tensors: dict[str, Tensor], keys: tuple[str, ...], ancestors: set[int]) -> Any:
+def _encode_tree(value: Any, tensors: dict[str, Tensor], keys: tuple[str, ...]) -> Any:
     """Return a value as JSON data, and move its tensors to `tensors`."""
     match value:
-        case None | bool() | int() | float() | str():  # first, because the states of many nodes have thousands
+        case None | bool() | int() | float() | str():
             return value
+        case ByNode():
+            _check_mapping((), keys)
+            return {NODES: list(value), "column": _encode_column(list(value.values()), tensors, (*keys, "*"))}
         case Mapping():
-            if id(value) in ancestors or len(keys) > MAX_DEPTH:
-                raise CheckpointError(f"{'/'.join(keys[:4])}...: mappings within mappings, at most {MAX_DEPTH} deep")
-            inner = ancestors | {id(value)}
-            if isinstance(value, ByNode) and len(value) > MAX_SEPARATE_VECTORS and _has_only_vectors(value):
-                lengths = [0 if vector is None else len(vector) for vector in value.values()]
-                joined = torch.cat([vector for vector in value.values() if vector is not None])
-                return {NODES: list(value), VECTORS: _encode_tree(joined, tensors, keys, inner), "lengths": lengths}
-            if isinstance(value, ByNode):
-                nodes = [[key, _encode_tree(child, tensors, (*keys, str(key)), inner)] for key, child in value.items()]
-                return {NODES: nodes}
-            if invalid := [key for key in value if not isinstance(key, str) or key in (TENSOR, ARRAY, NODES)]:
-                raise CheckpointError(f"{'/'.join(keys) or 'the state'}: a key must be a str, got {invalid[0]!r}")
-            return {key: _encode_tree(child, tensors, (*keys, key), inner) for key, child in value.items()}
+            _check_mapping(value, keys)
+            return {key: _encode_tree(child, tensors, (*keys, key)) for key, child in value.items()}
         case np.generic():
             return value.item()
         case Tensor() | np.ndarray():
-            name = str(len(tensors))
-            kind = TENSOR if isinstance(value, Tensor) else ARRAY
-            try:
-                tensors[name] = (
-                    torch.as_tensor(value, device="cpu").detach().clone(memory_format=torch.contiguous_format)
-                )
-            except TypeError as error:
-                raise CheckpointError(f"{'/'.join(keys)}: {error}") from None
-            return {kind: name}
+            return _encode_array(value, tensors, keys, is_shared=True)
     raise CheckpointError(
         f"{'/'.join(keys)}: a checkpoint holds tensors, arrays, numbers, strings and mappings of them, "
         f"got {type(value).__name__}"
     )
 
 
-def _has_only_vectors(table: ByNode) -> bool:
-    """Return whether a table has float32 vectors that are not empty, and else only None."""
-    entries = [entry for entry in table.values() if entry is not None]
-    if not all(isinstance(entry, Tensor) and entry.is_cpu and entry.numel() for entry in entries):
-        return False
-    return {(entry.ndim, entry.dtype) for entry in entries} == {(1, torch.float32)}
+def _encode_column(values: list[Any], tensors: dict[str, Tensor], keys: tuple[str, ...]) -> Any:
+    """Return one value of each node as JSON data. The number of tensors does not grow with that of the nodes."""
+    types = set(map(type, values))
+    if types == {float}:  # their digits would take longer than all else
+        return {"floats": _encode_array(np.array(values), tensors, keys)}
+    if types <= PLAIN_TYPES:
+        return values
+    if types == {dict}:
+        layouts, places = _number_kinds(map(tuple, values))
+        columns = defaultdict(list)
+        for record in values:
+            for key, child in record.items():
+                columns[key].append(child)
+        _check_mapping(columns, keys)
+        encoded = {key: _encode_column(column, tensors, (*keys, key)) for key, column in columns.items()}
+        return {"layouts": layouts, "places": places, "columns": encoded}
+    forms, places = _number_kinds(map(_get_form, values))
+    if len(forms) > 1:
+        groups: list[list[Any]] = [[] for _ in forms]
+        for place, value in zip(places, values, strict=True):
+            groups[place].append(value)
+        return {"places": places, "groups": [_encode_column(group, tensors, keys) for group in groups]}
+    if types == {Tensor}:
+        return {"rows": _encode_array(torch.stack([value.cpu() for value in values]), tensors, keys)}
+    if types == {np.ndarray}:
+        return {"rows": _encode_array(np.array(values), tensors, keys)}
+    return [_encode_tree(value, tensors, keys) for value in values]
+
+
+def _encode_array(array: Any, tensors: dict[str, Tensor], keys: tuple[str, ...], is_shared: bool = False) -> Any:
+    try:
+        tensor = torch.as_tensor(array, device="cpu").detach()
+    except TypeError as error:
+        raise CheckpointError(f"{'/'.join(keys)}: {error}") from None
+    name = str(len(tensors))
+    tensors[name] = tensor.clone(memory_format=torch.contiguous_format) if is_shared else tensor.contiguous()
+    return {TENSOR if isinstance(array, Tensor) else ARRAY: name}
+
+
+def _check_mapping(names: Iterable[Any], keys: tuple[str, ...]) -> None:
+    if len(keys) > MAX_DEPTH:
+        raise CheckpointError(f"{'/'.join(keys[:4])}...: mappings within mappings, at most {MAX_DEPTH} deep")
+    if invalid := [name for name in names if not isinstance(name, str) or name in (TENSOR, ARRAY, NODES)]:
+        raise CheckpointError(f"{'/'.join(keys) or 'the state'}: a key must be a str, got {invalid[0]!r}")
+
+
+def _number_kinds(kinds: Iterable[Hashable]) -> tuple[list[Hashable], list[int]]:
+    """Return the distinct kinds, and the place of each given one among them."""
+    distinct: dict[Hashable, int] = {}
+    places = [distinct.setdefault(kind, len(distinct)) for kind in kinds]
+    return list(distinct), places
+
+
+def _get_form(value: Any) -> Hashable:
+    return type(value), getattr(value, "dtype", None), getattr(value, "shape", None)
 
 
 def _decode_tree(value: Any, tensors: Mapping[str, Tensor]) -> Any:
@@ -277,14 +309,36 @@ def _decode_tree(value: Any, tensors: Mapping[str, Tensor]) -> Any:
             return tensors[name]
         case {"$array": str(name)}:
             return tensors[name].numpy()
-        case {"$nodes": [*nodes], "$vectors": joined, "lengths": [*lengths]}:
-            vectors = [part.clone() if len(part) else None for part in _decode_tree(joined, tensors).split(lengths)]
-            return ByNode(zip(nodes, vectors, strict=True))
-        case {"$nodes": [*entries]}:
-            return ByNode({node: _decode_tree(child, tensors) for node, child in entries})
+        case {"$nodes": [*nodes], "column": column}:
+            return ByNode(zip(nodes, _decode_column(column, tensors), strict=True))
+        case {"$nodes": _}:
+            from byzflow.upgrade.checkpoints import decode_table
+
+            return decode_table(value, lambda child: _decode_tree(child, tensors))
         case dict():
             return {key: _decode_tree(child, tensors) for key, child in value.items()}
     return value
+
+
+def _decode_column(column: Any, tensors: Mapping[str, Tensor]) -> Iterator[Any]:
+    """Yield the values one by one, since an empty tensor may claim any number of rows."""
+    match column:
+        case {"floats": floats}:
+            yield from map(float, _decode_tree(floats, tensors))
+        case {"rows": rows}:
+            array = _decode_tree(rows, tensors)
+            for row in range(len(array)):
+                yield array[row, ...].copy() if isinstance(array, np.ndarray) else array[row].clone()
+        case {"places": places, "groups": groups}:
+            sources = [_decode_column(group, tensors) for group in groups]
+            for place in places:
+                yield next(sources[place])
+        case {"layouts": layouts, "places": places, "columns": columns}:
+            by_key = {key: _decode_column(child, tensors) for key, child in columns.items()}
+            for place in places:
+                yield {key: next(by_key[key]) for key in layouts[place]}
+        case _:
+            yield from (_decode_tree(value, tensors) for value in column)
 
 
 def hash_tensors(arrays: Mapping[str, Tensor], text: str = "") -> str:

@@ -8,7 +8,7 @@ import secrets
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from byzflow.aggregation.state import SEPARATOR, ByNode
+from byzflow.aggregation.state import NODES, SEPARATOR, ByNode
 from byzflow.errors import ModelError
 from byzflow.upgrade.rules import upgrade_state
 
@@ -35,6 +35,14 @@ def decode_bare_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
         else:
             parent[slot] = value
     return state
+
+
+def decode_table(table: Mapping[str, Any], decode: Callable[[Any], Any]) -> ByNode:
+    """Return a table by node of format 2 or 3. It has pairs of a node and its entry, or all vectors in one tensor."""
+    if "$vectors" not in table:
+        return ByNode({node: decode(entry) for node, entry in table[NODES]})
+    vectors = [part.clone() if len(part) else None for part in decode(table["$vectors"]).split(table["lengths"])]
+    return ByNode(zip(table[NODES], vectors, strict=True))
 
 
 def upgrade_checkpoint(saved: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -24,34 +24,61 @@ def test_mappings_are_nested_at_most_32_deep():
         encode_state(nest_mappings(33))
 
 
-def test_a_mapping_that_holds_itself_is_refused_at_once():
-    cycle = {}
-    cycle["key"] = cycle
-    with pytest.raises(CheckpointError, match=r"^key\.\.\.: mappings within"):
-        encode_state(cycle)
+@pytest.mark.parametrize("kind", [dict, ByNode])
+def test_a_mapping_that_holds_itself_is_refused(kind):
+    cycle = kind()
+    cycle["key"] = cycle["other"] = cycle
+    for outer in cycle, ByNode({1: cycle, 2: cycle}):
+        with pytest.raises(CheckpointError, match="mappings within"):
+            encode_state(outer)
 
 
 @pytest.mark.parametrize("value", [{1: 0}, {"$tensor": "0"}, {"key": [1]}, {"key": np.array([None])}])
 def test_a_value_that_would_not_be_read_back_is_refused(value):
-    with pytest.raises(CheckpointError):
-        encode_state(value)
+    for outer in value, {"table": ByNode({1: value, 2: value})}:
+        with pytest.raises(CheckpointError):
+            encode_state(outer)
 
 
-@pytest.mark.parametrize(
-    ("entries", "tensors"),
-    [
-        ([torch.ones(1)] * 2, 2),
-        ([torch.ones(1), None, torch.ones(2)], 1),
-        ([torch.ones(1), torch.ones(1), torch.ones(0)], 3),
-        ([torch.ones(1), torch.ones(1), torch.ones(1).double()], 3),
-        ([torch.ones(1), torch.ones(1), 1], 2),
-    ],
-)
-def test_only_a_large_table_of_plain_vectors_is_joined(entries, tensors, monkeypatch):
-    monkeypatch.setattr(state, "MAX_SEPARATE_VECTORS", 2)
-    encoded = encode_state({"table": ByNode(enumerate(entries))})
-    assert len(encoded[1]) == tensors
-    assert repr(list(state.decode_state(*encoded)["table"].values())) == repr(entries)
+ENTRIES = [
+    *(None, True, 1, 2**70, 1.0, -0.0, float("nan"), float("inf"), "text", {}, ByNode({"a": 1.5, 2: None})),
+    *(torch.ones(1), torch.ones(2), torch.ones(0), torch.ones(2).bfloat16(), torch.tensor(3), torch.eye(2, 3).T),
+    *(np.arange(2.0), np.arange(2, dtype=np.float32), np.array(4), np.asfortranarray(np.eye(2, 3))),
+    {"score": 0.5, "rounds": 1, "direction": np.ones(3)},
+    {"rounds": 2, "score": 0},
+    {"note": "", "score": 1.5, "direction": np.zeros(2), "arrays": {"b": torch.ones(2), "a": torch.zeros(1)}},
+    {"arrays": {"a": torch.ones(1), "b": torch.zeros(2)}},
+]
+
+
+@pytest.mark.parametrize("entries", [[], ENTRIES, ENTRIES[::-1], ENTRIES[-4:]], ids=["none", "all", "back", "records"])
+def test_a_table_keeps_the_types_and_the_keys_of_each_entry_in_their_order(entries, tmp_path):
+    table = ByNode(enumerate(entries * 3))
+    save_state(tmp_path / "state", {"table": table})
+    loaded = load_state(tmp_path / "state")["table"]
+    assert type(loaded) is ByNode
+    assert repr(loaded) == repr(table)
+
+
+def test_a_table_has_as_many_tensors_for_ten_times_the_nodes():
+    few, many = (encode_state({"table": ByNode(enumerate(ENTRIES * count))})[1] for count in (2, 20))
+    assert len(many) == len(few)
+
+
+def test_the_entries_of_a_table_share_no_memory():
+    table = ByNode({node: {"a": torch.zeros(2), "b": np.zeros(2)} for node in range(3)})
+    tree, tensors = encode_state({"table": table})
+    for entry in table[0], state.decode_state(tree, tensors)["table"][1]:
+        entry["a"] += 1
+        entry["b"] += 1
+    assert not any(tensor.any() for tensor in tensors.values())
+
+
+@pytest.mark.parametrize("rows", [1, 2**50])
+def test_a_column_of_another_length_than_its_nodes_is_refused(rows):
+    tree = json.dumps({"table": {"$nodes": [1, 2], "column": {"rows": {"$tensor": "0"}}}})
+    with pytest.raises(CheckpointError), state.as_checkpoint_error("the state"):
+        state.decode_state(tree, {"0": torch.empty(rows, 0)})
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,6 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.aggregation import state
 from byzflow.aggregation.memory import absent_senders
 from byzflow.operators import LossReport, Source, make_exclusion, param
 from byzflow.verdicts.rounds import Round
@@ -136,7 +135,6 @@ def test_an_absent_sender_keeps_its_name():
 @pytest.mark.medium
 def test_new_ids_displace_no_evidence_and_absent_senders_are_not_explained(monkeypatch):
     monkeypatch.setattr(absent_senders, "MIN_RECENT_SENDERS", 0)  # so ten rounds are kept
-    monkeypatch.setattr(state, "MAX_SEPARATE_VECTORS", 10)
     server, resumed = byzflow.RobustServer(f=2), byzflow.RobustServer(f=2)
     run_rounds_and_make_verdict(server, {0: -9})
     run_rounds_and_make_verdict(server, {0: -9, 1: 9}, rounds=2)

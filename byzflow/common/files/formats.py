@@ -9,7 +9,7 @@ import msgspec
 
 from byzflow.errors import NewerFormat
 
-CHECKPOINT = 3
+CHECKPOINT = 4
 """The format of checkpoints of federations, and of states of aggregators."""
 AUDIT = 3
 LEDGER = 3

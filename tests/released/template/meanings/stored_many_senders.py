@@ -1,6 +1,4 @@
-"""The state of a server with over 2,000 senders, whose vectors share one tensor under the key `$vectors`."""
-
-from pathlib import Path
+"""The state of a server with over 2,000 senders, of which it keeps less for the oldest ones."""
 
 import numpy as np
 import torch
@@ -27,7 +25,6 @@ def store():
     for first in range(0, SENDERS, ROUND_SIZE):
         server.aggregate(make_updates(range(first, first + ROUND_SIZE)), start=0)
     torch.save(server.state_dict(), "server.pt")
-    assert b"$vectors" in Path("server.pt").read_bytes()
 
 
 @program
