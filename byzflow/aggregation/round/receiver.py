@@ -8,7 +8,7 @@ from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from logging import INFO, WARNING
-from typing import Any, ClassVar, NamedTuple, Self, final
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self, final
 
 import numpy as np
 from torch import Tensor
@@ -47,7 +47,7 @@ from byzflow.common.attributes import StoredPart
 from byzflow.common.text.name_lists import node_sort_key
 from byzflow.engine.declared_state import Exclusion
 from byzflow.engine.result import Aggregation
-from byzflow.errors import ByzflowError, NotEnoughSenders, RowsError
+from byzflow.errors import ArgumentError, ByzflowError, CheckpointError, NotEnoughSenders, RowsError
 from byzflow.operators import Operator
 from byzflow.records.record import RoundRecord
 from byzflow.registry.auto import list_server_state, skip_filters
@@ -55,7 +55,11 @@ from byzflow.registry.plugins import is_built_in
 from byzflow.registry.policies import describe_change
 from byzflow.verdicts.hosts import RoundHost
 
+if TYPE_CHECKING:
+    from byzflow.aggregation.contributions.sums import Sums
+
 FEDERATION = RoundHost()
+CONTRIBUTIONS = "contributions"
 
 
 class RoundFacts(NamedTuple):
@@ -107,6 +111,7 @@ class Receiver(StoredPart):
         loaded, or that `share_state` has returned. Keys with a space are no extras of the aggregator.
     heads : the patterns of the arrays that single sites train; None if the aggregator infers them.
     pool : with a loss, a `LossPool` computes it. Without one, a `RoundPool` aggregates.
+    sums : each sender's updates as they counted, if the host keeps contributions.
     neighbours : only a peer has it. The first sender of its rounds is the peer itself.
     """
 
@@ -132,6 +137,7 @@ class Receiver(StoredPart):
         pool: Any = None,
         format_line: Callable[[str], str] = str,
         is_silent: bool = False,
+        contributions: bool | None = None,
     ) -> None:
         self.operator = operator
         self.f = f
@@ -142,6 +148,12 @@ class Receiver(StoredPart):
         self.trusted = trusted
         self.heads = None if heads is None else list_patterns(HEADS, heads)
         self.pool = pool
+        self.contributions = contributions
+        self.sums: Sums | None = None
+        if contributions:
+            from byzflow.aggregation.contributions import sums
+
+            self.sums = sums.Sums()
         self.state: dict[str, Any] = {}
         self.log = ReceiverLog(host, format_line, is_silent)
         self.neighbours = NeighbourMonitor() if is_peer else None
@@ -151,6 +163,7 @@ class Receiver(StoredPart):
         self._has_loss = False
         self.needs_audit = True
         self._own_state: dict[str, Any] | None = None
+        self._parts: list[tuple[Any, Aggregation, Sequence[int]]] = []  # this round's calls, until `sums` has them
         self._max_faulty = 0  # of all members, if the aggregator judges this round as a sample of them
 
     @classmethod
@@ -163,6 +176,10 @@ class Receiver(StoredPart):
         check_max_validated(self.operator, self.max_validated)
         check_trusted(self.operator, self.trusted, excluded)
         check_heads(self.operator, self.heads)
+        if not isinstance(self.contributions, bool | None):
+            raise ArgumentError(f"contributions must be True or False, got {self.contributions!r:.80}")
+        if self.sums is not None:
+            self.sums.check_aggregator(self.operator)
 
     def choose_f(self, asked: int, members: int, rounds: int, min_f: int = 0) -> None:
         """Choose the aggregator of a round that asks so many of the members. A fifth is at least `min_f`.
@@ -191,11 +208,14 @@ class Receiver(StoredPart):
         self._begin_round(facts)
         self.raised_f = 0
         statistics = RunningStatistics(self.view, updates)
+        self._parts = []
         try:
             result = self._aggregate(updates, statistics, facts.server_loss)
         except (NotEnoughSenders, RowsError) as error:
             return None, self.skip_round(updates, facts, error)
-        self._undo_overshoot(result, updates.origin)
+        divisors = self._undo_overshoot(result, updates.origin)
+        if self.sums is not None:
+            self.sums.book_round(updates, self._parts, result.value, divisors, self.operator)
         _record_rejections(updates, result.rejected)
         accepted = [row for row in range(len(updates.senders)) if row not in result.rejected]
         exclusions = self._store_state(result.state, updates.senders)
@@ -283,22 +303,34 @@ class Receiver(StoredPart):
         entries = (effects.get(node) for node in members if node not in senders)
         return [entry.item() for entry in entries if entry is not None]
 
-    def aggregate_rows(self, rows: Any, missing: int, **options: Any) -> Aggregation:
-        """Call `aggregate_round`, on the pool if that has no losses to compute."""
+    def aggregate_rows(self, rows: Any, missing: int, indices: Sequence[int] = (), **options: Any) -> Aggregation:
+        """Call `aggregate_round`, on the pool if that has no losses to compute.
+
+        `indices` are the places of these rows among the round's updates, unless they are all.
+        """
+        if self.sums is not None:
+            self.sums.check_first_updates(rows, missing, self.f)
         is_local = self.pool is None or self._has_loss
         aggregate = aggregate_round if is_local else self.pool.aggregate_round
         try:
-            return aggregate(self.operator, rows, missing, f=self.f, audit=self.needs_audit, **options)
+            result = aggregate(self.operator, rows, missing, f=self.f, audit=self.needs_audit, **options)
         except ByzflowError as error:
             if self.host.loss_option != SERVER_LOSS:  # a plugin knows only the name of its extra
                 error.args = (str(error).replace(SERVER_LOSS, self.host.loss_option),)
             raise
+        if self.sums is not None:
+            self._parts.append((rows, result, indices or range(rows.n)))
+        return result
 
-    def _undo_overshoot(self, result: Aggregation, origin: Arrays) -> None:
-        """Undo the stretch in each nonnegative array that only it would make negative, such as Adam's moments."""
+    def _undo_overshoot(self, result: Aggregation, origin: Arrays) -> dict[Any, float]:
+        """Undo the stretch in each nonnegative array that only it would make negative, such as Adam's moments.
+
+        Return the divisor of each such array.
+        """
         stretch = report_state(self.operator, result.state).stretch
         if stretch <= 1 or not origin:
-            return
+            return {}
+        divisors = {}
         for name, change in result.value.items():
             start = origin[name]
             if 0 in start.shape or start.min() < 0:
@@ -306,6 +338,8 @@ class Receiver(StoredPart):
             is_overshot = (-change > start) & (-change / stretch <= start)
             if is_overshot.any():
                 change /= stretch
+                divisors[name] = stretch
+        return divisors
 
     def _store_state(self, state: Mapping[str, Any], senders: Sequence[Any]) -> dict[Any, Exclusion] | None:
         """Store the aggregator's next state, log the changes, and return the exclusions among these senders."""
@@ -442,7 +476,21 @@ class Receiver(StoredPart):
         """Return all that the constructor does not give, without a private class. Pickles hold these keys."""
         state = super().state_dict() | {key: part.state_dict() for key, part in self._get_parts().items()}
         state["auto_rule"] = "" if self.rule is None else self.rule.policy.rule
-        return state | {"memory": pack_tables(self.share_state())}
+        return state | {"memory": pack_tables(self.share_state())} | self.store_sums()
+
+    def store_sums(self) -> dict[str, Any]:
+        """Return the entry of a stored state for the contributions, if there are any."""
+        return {} if self.sums is None else {CONTRIBUTIONS: self.sums.state_dict()}
+
+    def load_sums(self, state: Mapping[str, Any], source: object) -> None:
+        """Continue with the contributions of a stored state. Raises CheckpointError if they would be lost unasked."""
+        if self.sums is not None:
+            self.sums = type(self.sums)(state.get(CONTRIBUTIONS))
+            if CONTRIBUTIONS not in state:
+                self.log.write(WARNING, f"{source} has no contributions, so they cover only the rounds from now on")
+        elif CONTRIBUTIONS in state and self.contributions is None:
+            remedy = "pass contributions=True to keep them, or contributions=False to discard them"
+            raise CheckpointError(f"{source} has contributions, which the next round would outdate: {remedy}")
 
     def load_memory(self, memory: dict[str, Any]) -> None:
         """Continue with a result of `share_state`. A round copies it before it changes anything."""
@@ -453,6 +501,8 @@ class Receiver(StoredPart):
         super().load_state_dict(state)
         if "memory" in state:
             self.load_memory(unpack_tables(state["memory"]))
+        if CONTRIBUTIONS in state:
+            self.load_sums(state, "the pickle")
         for key, part in self._get_parts().items():
             if key in state:
                 part.load_state_dict(state[key])
