@@ -67,6 +67,12 @@ class Sums:
             )
         self._has_checked_size = True
 
+    def describe_size(self, numbers: int, clients: int, files: int) -> str:
+        """Return a line on the room that the sums take, in memory and in so many checkpoints."""
+        size = BYTES_PER_NUMBER * numbers * (max(clients, len(self.by_client)) + 1)
+        on_disk = f", and {format_size(files * size)} in the {files} checkpoints that stay" if files else ""
+        return f"contributions take up to {format_size(size)} of memory{on_disk}"
+
     def label(self, clients: Mapping[Any, Client], names: Mapping[Any, str], ties: Mapping[str, str]) -> None:
         """Take the client behind some senders, and the senders' names. A sum follows its name to a new id."""
         self._clients = clients

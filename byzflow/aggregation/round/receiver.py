@@ -57,6 +57,7 @@ from byzflow.verdicts.hosts import RoundHost
 
 if TYPE_CHECKING:
     from byzflow.aggregation.contributions.sums import Sums
+    from byzflow.aggregation.contributions.tracing import Contributions
 
 FEDERATION = RoundHost()
 CONTRIBUTIONS = "contributions"
@@ -477,6 +478,13 @@ class Receiver(StoredPart):
         state = super().state_dict() | {key: part.state_dict() for key, part in self._get_parts().items()}
         state["auto_rule"] = "" if self.rule is None else self.rule.policy.rule
         return state | {"memory": pack_tables(self.share_state())} | self.store_sums()
+
+    def open_contributions(self) -> Contributions:
+        if self.sums is None:
+            raise AttributeError("this run keeps no contributions: pass contributions=True before training")
+        from byzflow.aggregation.contributions.tracing import Contributions
+
+        return Contributions(self.sums)
 
     def store_sums(self) -> dict[str, Any]:
         """Return the entry of a stored state for the contributions, if there are any."""
