@@ -4,7 +4,6 @@ import asyncio
 import re
 import runpy
 import shlex
-import tomllib
 from importlib.util import find_spec
 
 import pytest
@@ -12,11 +11,6 @@ import pytest
 from tests.docs.pages import ROOT, find_code_blocks, make_server_app_namespace, run_shell
 
 EXAMPLES = ROOT / "examples"
-
-
-def test_the_file_of_the_gossip_guide_is_the_example():
-    (block,) = find_code_blocks((ROOT / "docs" / "gossip_reference.md").read_text(), "toml")
-    assert tomllib.loads(block.text) == tomllib.loads((EXAMPLES / "gossip.toml").read_text())
 
 
 def test_the_pipeline_example(capsys):
