@@ -107,7 +107,7 @@ class _PartAggregator:
         if self.sizes is not None:  # those of the senders come first
             others = sorted(set(range(n + self.missing)) - set(indices))
             declared = [self.sizes[index] for index in [*indices, *others]]
-        result = receiver.aggregate_rows(rows, absent, extras=part_extras, sizes=declared)
+        result = receiver.aggregate_rows(rows, absent, indices, extras=part_extras, sizes=declared)
         if receiver.needs_audit and result.distances is None:
             result = replace(result, distances=_estimate_distances(rows, result.value))
         return result

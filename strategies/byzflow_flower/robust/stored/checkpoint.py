@@ -132,7 +132,7 @@ class ResumableRun(Strategy):
         self._lacks_first_save = folder.begin()
         self.finished = folder.resumed_rounds
         self._trail.abandoned = folder.abandoned
-        if folder.keeps_rounds:
+        if folder.keeps_rounds or run.receiver.contributions:  # a new folder needs the exclusions
             self._trail.suspect_history = folder.suspects
         self._warn_of_readmitted_nodes()
 
@@ -289,7 +289,7 @@ class ResumableRun(Strategy):
             state[DISCARDED] = self._discarded_rounds
         if self._attacking_grid is not None and (attack_state := self._attacking_grid._get_attack_state()):
             state["attack"] = attack_state
-        if self._folder.keeps_rounds:
+        if self._trail.suspect_history is not None:
             state |= self._run.make_checkpoint_notes()
         state |= self._settings.store()
         if self._noise is None:
