@@ -140,7 +140,7 @@ def weigh_by_size(
     weights = None
     if step.weights is not None and result.weights is not None:
         weights = step.weights + (1 - absent_excess - step.weights.sum()) * result.weights[:m]
-    return replace(result, value=step.value, weights=weights, distances=step.distances)
+    return replace(result, value=step.value, weights=weights, distances=step.distances, clipped_sum=None)
 
 
 @dataclass(frozen=True)

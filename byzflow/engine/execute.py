@@ -260,12 +260,12 @@ def _run_screened_mixing(
     assert isinstance(call.operator, ScreenedMixing)
     if call.rows is not rows:
         passes = ArrayPasses(call.rows)
-    result, state, frozen = screen_updates(call.operator, passes, call.extras, bool(audit))
+    result, state, frozen, clipped = screen_updates(call.operator, passes, call.extras, bool(audit))
     value = rows.layout.restore(result.answer)
     if type(call.operator).remember is not Operator.remember:
         state |= call.compute_state(call.operator, value, _StageInput(call.rows, None), call.rows)
     shares = None if result.weights is None else result.weights.numpy()[None]
-    return _build_aggregation(call, rows, value, shares, state, extras, result.distances, frozen)
+    return _build_aggregation(call, rows, value, shares, state, extras, result.distances, frozen, clipped_sum=clipped)
 
 
 def _run_with_gram(
@@ -307,10 +307,13 @@ def _run_with_gram(
         inputs.append(_StageInput(mixer.rows, None))
     state: dict[str, Any] = {}
     frozen: FrozenArrays = ()
+    clipped = None
     if isinstance(last, RowsOperator):
         names = {*last.vectors, *last.memories & get_keyword_names(type(last), "produce")}
         vectors = {name: vector for name, vector in call.vectors.items() if name in names}
-        answers, influence, state, frozen = run_rows_operator(last, mixer, call.get_extras(last) | vectors, audit)
+        answers, influence, state, frozen, clipped = run_rows_operator(
+            last, mixer, call.get_extras(last) | vectors, audit
+        )
     elif isinstance(last, CoordinateWise):
         columns = call.bind_columns(last)
         rule = call.get_kernel_rule(last, mixer.rows.n)
@@ -338,7 +341,7 @@ def _run_with_gram(
     if isinstance(last, CoordinateWise):
         influence = compute_row_weights(mixer.parts, mixer.mixing, columns, rule)
     distances = _compute_result_distances(last, inputs[0].gram, mixer.mixing)
-    return _build_aggregation(call, rows, value, influence, state, extras, distances, frozen, tuple(dropped))
+    return _build_aggregation(call, rows, value, influence, state, extras, distances, frozen, tuple(dropped), clipped)
 
 
 def _add_sketches(stage: Mixing, gram: Gram, rows: AnyRows, sketches: Tensor | None) -> None:
@@ -514,6 +517,7 @@ def _build_aggregation(
     distances: Tensor | None = None,
     frozen: FrozenArrays = (),
     dropped: FrozenArrays = (),
+    clipped_sum: Any = None,
 ) -> Aggregation:
     """Return the `Aggregation`, with weights and state for all input `rows`. A rejected row has the weight 0.
 
@@ -543,4 +547,5 @@ def _build_aggregation(
         state=expand_state(call.operator, state, call.indices, rows.n, extras),
         frozen=renumber_frozen(frozen, call.indices),
         dropped=dropped,
+        clipped_sum=clipped_sum,
     )

@@ -32,6 +32,7 @@ class Aggregation:
     frozen : the arrays that few updates change, and whose change the clipping removed, as pairs of a name and the
         indices of those updates. Only a `ScreenedMixing` reports them.
     dropped : the same pairs for each stage with `drops_rows`, and the updates that it dropped.
+    clipped_sum : for a `ScreenedMixing`, its `ClippedSum`, and the place of each of its rows among the accepted ones.
 
     >>> import byzflow
     >>> import torch
@@ -51,6 +52,7 @@ class Aggregation:
     state: Mapping[str, Any] = field(default_factory=dict)
     frozen: FrozenArrays = ()
     dropped: FrozenArrays = field(default=(), kw_only=True)
+    clipped_sum: tuple[Any, Sequence[int]] | None = field(default=None, kw_only=True, repr=False)
 
 
 def renumber_frozen(frozen: FrozenArrays, rows: Sequence[int]) -> FrozenArrays:

@@ -20,15 +20,18 @@ from byzflow.operators import RowsOperator
 
 def run_rows_operator(
     operator: RowsOperator, mixer: RowsChainMixer, extras: Mapping[str, Any], audit: bool | None
-) -> tuple[list[Flat], Floats | None, dict[str, Any], FrozenArrays]:
+) -> tuple[list[Flat], Floats | None, dict[str, Any], FrozenArrays, Any]:
     """Return the operator's output rows, flat, and the weight of each input row of the chain in them.
 
-    The weights are None without an audit, or if the operator reports none. Then follow the declared state, and the
-    frozen arrays.
+    The weights are None without an audit, or if the operator reports none. Then follow the declared state, the
+    frozen arrays, and the clipped sum.
     """
     frozen: FrozenArrays = ()
+    clipped = None
     if isinstance(operator, ScreenedMixing):
-        result, state, frozen = screen_chain_output(operator, mixer.rows, mixer.parts[0].n, extras, bool(audit))
+        result, state, frozen, clipped = screen_chain_output(
+            operator, mixer.rows, mixer.parts[0].n, extras, bool(audit)
+        )
         answers = [result.answer]
         weights = result.weights
     else:
@@ -43,9 +46,9 @@ def run_rows_operator(
         expected = f"a list of rows, each a list of flat tensors with {' and '.join(map(str, sizes))} numbers"
         raise ContractError(f"{operator.name}: produce(rows) must return {expected}")
     if weights is None:
-        return answers, None, state, frozen
+        return answers, None, state, frozen, clipped
     shares = weights.numpy()[None]
-    return answers, shares if mixer.mixing is None else shares @ mixer.mixing, state, frozen
+    return answers, shares if mixer.mixing is None else shares @ mixer.mixing, state, frozen, clipped
 
 
 def _has_leaf_sizes(answers: Any, sizes: list[int]) -> bool:
