@@ -5,7 +5,7 @@ from __future__ import annotations
 import filecmp
 import os
 import shutil
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -92,18 +92,24 @@ def _find_own_accountants(saved: Mapping[str, Any]) -> dict[tuple[str, str], Any
     return {(layer, name): value for layer, values in layers for name, value in values.items() if ACCOUNTANT in name}
 
 
+def find_run_checkpoints(checkpoint: Path, target: Path) -> Iterator[Path]:
+    """Yield the checkpoint of each folder of this run that lies beside this one's folder, or beside the target."""
+    first = next(iter(list_kept_rounds(checkpoint).values()))  # all folders of a run share it
+    for parent in sorted({checkpoint.parent.parent, target.parent}):
+        for other in sorted(parent.glob(f"*/{checkpoint.name}")):
+            with suppress(OSError):  # another run, or the folder of another user
+                if filecmp.cmp(first, get_kept_folder(other) / first.name, shallow=False):
+                    yield other
+
+
 def _check_newest_budget(checkpoint: Path, target: Path) -> None:
     """Raise CheckpointError if the checkpoint lacks spent privacy: it is damaged, or a folder beside it went on."""
     newest = load_without_fallback(checkpoint)
-    first = next(iter(list_kept_rounds(checkpoint).values()))  # all folders of a run share it
-    for parent in {checkpoint.parent.parent, target.parent}:
-        for other in parent.glob(f"*/{checkpoint.name}"):
-            twin = get_kept_folder(other) / first.name
-            with suppress(OSError):  # another run, or the folder of another user
-                if filecmp.cmp(first, twin, shallow=False) and _has_trained_more(load_state(other), newest):
-                    raise CheckpointError(
-                        f"{other.parent} continues this run, and has spent more privacy: go back from that folder"
-                    )
+    for other in find_run_checkpoints(checkpoint, target):
+        if _has_trained_more(load_state(other), newest):
+            raise CheckpointError(
+                f"{other.parent} continues this run, and has spent more privacy: go back from that folder"
+            )
 
 
 def _count_trained_rounds(saved: Mapping[str, Any]) -> int:
