@@ -43,13 +43,9 @@ def rewind_run(checkpoint: Path, rounds: int, folder: Path, suspects: SuspectHis
     `suspects` is the history of the whole run. The new folder keeps what still holds of it.
     No existing file changes, and the folder appears as a whole or not at all. Raises CheckpointError.
     """
-    if os.path.lexists(folder) and (not folder.is_dir() or any(folder.iterdir())):
-        raise CheckpointError(f"{folder} exists already: name a new folder with --to")
-    kept = list_kept_rounds(checkpoint)
-    saved, newest = read_state_file(kept[rounds]), load_state(checkpoint)
+    saved, newest = read_state_file(list_kept_rounds(checkpoint)[rounds]), load_state(checkpoint)
     with as_checkpoint_error(checkpoint):
         if has_privacy(newest):
-            _check_newest_budget(checkpoint, folder)
             saved[ACCOUNTANT] = newest.get(ACCOUNTANT)
             for (layer, name), accountant in _find_own_accountants(newest).items():
                 saved["strategy"][layer][name] = accountant
@@ -61,6 +57,17 @@ def rewind_run(checkpoint: Path, rounds: int, folder: Path, suspects: SuspectHis
             earlier.suspects |= suspects.select_involved(rounds)
             earlier.excluded = suspects.list_exclusions()
             saved.setdefault(NOTES, {})[SUSPECT_HISTORY] = earlier.to_json()
+    write_folder(checkpoint, saved, folder, last_kept=rounds)
+
+
+def write_folder(checkpoint: Path, saved: Mapping[str, Any], folder: Path, last_kept: int) -> None:
+    """Make a folder of this checkpoint's run that resumes from `saved`, and has its kept rounds up to `last_kept`."""
+    if os.path.lexists(folder) and (not folder.is_dir() or any(folder.iterdir())):
+        raise CheckpointError(f"{folder} exists already: name a new folder with --to, or to= in Python")
+    kept = list_kept_rounds(checkpoint)
+    with as_checkpoint_error(checkpoint):
+        if kept and has_privacy(saved):
+            _check_newest_budget(checkpoint, folder)
         history_bytes = int(saved[EARLIER]["bytes"]) if EARLIER in saved else 0
     unfinished = folder.with_name(f".{folder.name}.rewinding")  # a fixed name: it replaces that of a killed process
     file = unfinished / checkpoint.name
@@ -68,7 +75,7 @@ def rewind_run(checkpoint: Path, rounds: int, folder: Path, suspects: SuspectHis
         shutil.rmtree(unfinished, ignore_errors=True)
         get_kept_folder(file).mkdir(parents=True)
         for number in kept:
-            if number <= rounds:
+            if number <= last_kept:
                 link_or_copy(kept[number], get_kept_folder(file) / kept[number].name)
         if history_bytes and (history := get_history_path(checkpoint)).exists():
             start = history.read_bytes()[:history_bytes]
