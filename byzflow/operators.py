@@ -318,7 +318,7 @@ class Attack(Operator):
         return (self if self.f else replace(self, f=1))(honest_grads)[0]
 
     def each(self, problems: Sequence[Any], **extras: Any) -> list[Any]:
-        """Return the f rows for each of these sets of honest rows. An attack that searches can do all at once."""
+        """Return the f rows for each of these sets of honest rows."""
         return [self(rows, **extras) for rows in problems]
 
     def out_rows(self, n: int) -> int:

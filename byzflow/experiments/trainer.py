@@ -7,10 +7,9 @@ import logging
 import re
 import time
 import warnings
-from collections.abc import Callable, Coroutine, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from math import ceil
 from pathlib import Path
 from threading import Lock
 from typing import Any, TypeVar
@@ -27,16 +26,15 @@ from byzflow.common.blocking import run_blocking
 from byzflow.common.devices import AUTO, CPU
 from byzflow.common.system import count_processors
 from byzflow.config import schemas
+from byzflow.config.build import run_rounds
 from byzflow.config.config import Config, Note, is_data_path
 from byzflow.config.device import KEY, choose_configured_device, describe_choice, get_device_kind, use_reserved_gpu
 from byzflow.config.sections import DATA_SETS
 from byzflow.config.typed_file import convert_to_struct
 from byzflow.errors import ActorError, SpecError, WorkerDied, format_error
-from byzflow.experiments import fleet
 from byzflow.experiments.data_digests import DataDigests
 from byzflow.experiments.identity import build_stored_config, extract_settings
 from byzflow.experiments.plan import PlannedRun
-from byzflow.experiments.recording import record_rounds
 from byzflow.experiments.store import MetricValue, Result, Store
 from byzflow.federation.federation import Federation
 
@@ -67,31 +65,21 @@ async def run_sweep(
     job = train_for_peer if on.startswith("tcp:") else train
     data_digests = DataDigests()
 
-    def compute_digests(batch: Sequence[PlannedRun]) -> dict[str, str]:
-        return {run.id: data_digests.compute(run.config) for run in batch}
-
-    async def train_and_store(pool: Pool, batch: Sequence[PlannedRun], alone: bool = False) -> Sequence[PlannedRun]:
-        """Train these runs, and write them. Return those that have to train alone."""
-        digests = await asyncio.to_thread(compute_digests, batch)  # first, so that no finished run waits for them
-        call = SubTask(job, ([run.config.on_device(device).as_dict() for run in batch], alone), max_retries=1)
+    async def train_and_store(pool: Pool, run: PlannedRun) -> None:
+        digest = await asyncio.to_thread(data_digests.compute, run.config)  # first, so that no finished run waits
+        call = SubTask(job, (run.config.on_device(device).as_dict(),), max_retries=1)
         try:
-            replies: list[PlainResult | None] = await pool.run_subtask(call)
+            reply: PlainResult = await pool.run_subtask(call)
         except WorkerDied as error:
-            replies = [([], 0.0, format_error(error))] * len(batch)
-        results = []
-        for run, reply in zip(batch, replies, strict=True):
-            if reply is not None:
-                results.append((run, Result(*reply, data_digest=digests[run.id])))
-        rows = [(run.id, build_stored_config(run.config), result) for run, result in results]
+            reply = [], 0.0, format_error(error)
+        result = Result(*reply, data_digest=digest)
+        rows = [(run.id, build_stored_config(run.config), result)]
         await asyncio.to_thread(store.add, rows)  # it may wait for a lock, and an interrupt does not reach it there
-        for run, result in results:
-            on_result(run, result)
-        return [run for run, reply in zip(batch, replies, strict=True) if reply is None]
+        on_result(run, result)
 
-    async def train_batches(pool: Pool, pending: Iterator[Sequence[PlannedRun]]) -> None:
-        for batch in pending:
-            for run in await await_with_grace(train_and_store(pool, batch)):
-                await await_with_grace(train_and_store(pool, [run], alone=True))
+    async def train_pending(pool: Pool, pending: Iterator[PlannedRun]) -> None:
+        for run in pending:
+            await await_with_grace(train_and_store(pool, run))
 
     if not runs:
         return
@@ -104,10 +92,9 @@ async def run_sweep(
             note(f"the other machine chooses its device ({KEY} = {device})")
         elif device is not None:
             note(await pool.run_subtask(SubTask(describe_choice, (first,), max_retries=1)))
-        jobs = min(pool.size, len(runs))
-        pending = batch_runs(runs, jobs)  # one iterator for all workers: each run is drawn once
-        for _ in range(jobs):
-            group.create_task(train_batches(pool, pending))
+        pending = iter(runs)  # one iterator for all workers: each run is drawn once
+        for _ in range(min(pool.size, len(runs))):
+            group.create_task(train_pending(pool, pending))
 
 
 def _place_on_workers(config: Config, on: str, options: Mapping[str, Any]) -> Config:
@@ -149,35 +136,38 @@ async def start_pool(on: str, jobs: int | None, max_workers: int, options: Mappi
     return pool
 
 
-def batch_runs(runs: Sequence[PlannedRun], jobs: int) -> Iterator[Sequence[PlannedRun]]:
-    """Yield the runs that one call trains: a fleet, or one that trains alone."""
-    kinds: dict[Hashable, list[PlannedRun]] = {}
-    for run in runs:
-        kinds.setdefault(fleet.get_fleet_key(run.config) or run.id, []).append(run)
-    for group in kinds.values():
-        group.sort(key=_get_sharing_key)
-        size = min(fleet.MAX_FLEET_RUNS, ceil(len(group) / jobs))
-        yield from (group[start : start + size] for start in range(0, len(group), size))
-
-
-def _get_sharing_key(run: PlannedRun) -> tuple[str, ...]:
-    """Return the settings by which runs are sorted: a fleet is faster if its runs share them."""
-    config = run.config
-    return str(config.aggregation.aggregator), str(config.nodes.byzantine), str(config.attack.name)
-
-
-def train(configs: Sequence[Mapping[str, Any]], alone: bool = False) -> list[PlainResult | None]:
-    """Train these runs, given as plain data, and return their results; None for one that has to train alone."""
+def train(settings: Mapping[str, Any]) -> PlainResult:
+    """Train one run, given as plain data, as a federation."""
     torch.set_num_threads(1)  # a worker a core
     with _SUPPRESS_WARNINGS:
-        parsed = [convert_to_struct(config, Config, "run") for config in configs]
-        choose_configured_device(parsed[0])  # a missing device ends the sweep, and is no result of a run
-        if alone or fleet.get_fleet_key(parsed[0]) is None:
-            return [_train_alone(config) for config in parsed]
+        config = convert_to_struct(settings, Config, "run")
+        choose_configured_device(config)  # a missing device ends the sweep, and is no result of a run
         start_s = time.process_time()
-        results = fleet.train_fleets(parsed)
-        seconds = (time.process_time() - start_s) / len(results)
-        return [None if metrics is None else (metrics, seconds, "") for metrics in results]
+        try:
+            metrics = run_blocking(_run_federation(config))
+        except Exception as error:  # of an attack, a model or a plugin: the other runs go on
+            return [], time.process_time() - start_s, format_error(error)
+        return metrics, time.process_time() - start_s, ""
+
+
+async def _run_federation(config: Config) -> list[MetricValue]:
+    """Return the metrics to store: few of each evaluated round, and all of the last one.
+
+    AUC, recalls and the metrics of sites in each round would take more time and space than the training.
+    """
+    federation = schemas.find_schema(config)(config)
+    assert isinstance(federation, Federation)
+    run = federation.state.run
+    if run.solver is not None:  # a sweep stores no coefficients, and probes would disturb its curves
+        run.solver = replace(run.solver, probes_plain_fit=False)
+    values: list[MetricValue] = []
+    last = config.federation.rounds
+    async with federation:
+        federation.observer.brief = last > 1
+        async for report in run_rounds(federation, config):
+            values += [(report.round + 1, name, value) for name, value in report.all_metrics().items()]
+            federation.observer.brief = report.round + 2 < last
+    return values
 
 
 class _WarningSuppressor:
@@ -205,22 +195,20 @@ class _WarningSuppressor:
 _SUPPRESS_WARNINGS = _WarningSuppressor()
 
 
-def train_for_peer(configs: Sequence[Mapping[str, Any]], alone: bool = False) -> list[PlainResult | None]:
+def train_for_peer(settings: Mapping[str, Any]) -> PlainResult:
     """Call `train` for another machine, which may name no code of this one, and no place to write to.
 
     Raises SpecError if a run names code, or a file outside the data folders of the server.
     """
-    parsed = [convert_to_struct(config, Config, "run") for config in configs]
-    for config in parsed:
-        has_user_code = ":" in config.model.name or ":" in config.data.name or config.federation.program is not None
-        if has_user_code or schemas.find_schema(config).make not in schemas.BUILT_IN:
-            raise SpecError("another machine runs no model, data loader, program or schema of yours: use --on process:")
-    settings = [extract_settings(config) for config in parsed]
-    for table, config in zip(settings, parsed, strict=True):
-        table["training"]["device"] = config.training.device
-        if (folders := get_data_folders()) is not None:
-            _confine_paths(table, folders)
-    return train(settings, alone)
+    config = convert_to_struct(settings, Config, "run")
+    has_user_code = ":" in config.model.name or ":" in config.data.name or config.federation.program is not None
+    if has_user_code or schemas.find_schema(config).make not in schemas.BUILT_IN:
+        raise SpecError("another machine runs no model, data loader, program or schema of yours: use --on process:")
+    allowed = extract_settings(config)
+    allowed["training"]["device"] = config.training.device
+    if (folders := get_data_folders()) is not None:
+        _confine_paths(allowed, folders)
+    return train(allowed)
 
 
 def _confine_paths(settings: dict[str, Any], folders: tuple[str, ...]) -> None:
@@ -235,23 +223,3 @@ def _confine_paths(settings: dict[str, Any], folders: tuple[str, ...]) -> None:
         data["description"] = require_readable("data.description", data["description"], folders)
     if Path(graph).suffix and (not GRAPH_WITH_ARGUMENTS.fullmatch(graph) or Path(graph).is_file()):
         settings["federation"]["topology"] = require_readable("federation.topology", graph, folders)
-
-
-def _train_alone(config: Config) -> PlainResult:
-    """Train one run as a federation."""
-    start_s = time.process_time()
-
-    async def run_federation() -> list[MetricValue]:
-        federation = schemas.find_schema(config)(config)
-        assert isinstance(federation, Federation)
-        run = federation.state.run
-        if run.solver is not None:  # a sweep stores no coefficients, and probes would disturb its curves
-            run.solver = replace(run.solver, probes_plain_fit=False)
-        async with federation:
-            return await record_rounds(federation, config)
-
-    try:
-        metrics = run_blocking(run_federation())
-    except Exception as error:  # of an attack, a model or a plugin: the other runs go on
-        return [], time.process_time() - start_s, format_error(error)
-    return metrics, time.process_time() - start_s, ""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Self
 
 import torch
 from torch import Tensor
@@ -67,9 +66,9 @@ class OptimizerStep:
 
         `frozen` marks coordinates that are not trained, (n,) bool. They get neither term.
         """
-        if start is not None and _is_set(self.prox_mu):
+        if start is not None and self.prox_mu:
             gradient = gradient + _compute_pull(x - start, self.prox_mu, frozen)
-        if _is_set(self.weight_decay) and self.optimizer != "adamw":
+        if self.weight_decay and self.optimizer != "adamw":
             gradient = gradient + _compute_pull(x, self.weight_decay, frozen)
         return gradient
 
@@ -90,7 +89,7 @@ class OptimizerStep:
             x = x - _compute_pull(x, self.lr * self.weight_decay, frozen)
         if self.optimizer is not None:
             gradient, velocity = _compute_adam_direction(gradient, velocity, self.momentum)
-        elif _is_set(self.momentum):
+        elif self.momentum:
             gradient = gradient if velocity is None else velocity * self.momentum + gradient
             velocity = gradient
         return x - gradient * self.lr, velocity
@@ -114,17 +113,8 @@ class OptimizerStep:
         """Whether a stack of models can take this step; see STACKABLE_FIELDS."""
         return self == replace(type(self)(), **{name: getattr(self, name) for name in STACKABLE_FIELDS})
 
-    @classmethod
-    def stack(cls, steps: Sequence[Self], *, device: torch.device | str = "cpu") -> Self:
-        """Return one step for models (runs, nodes, n) on this device, in which each run has its own numbers."""
-        stack = replace(steps[0])
-        for name in STACKABLE_FIELDS:
-            values = [getattr(step, name) for step in steps]
-            vars(stack)[name] = torch.tensor(values, device=device)[:, None, None] if any(values) else 0.0
-        return stack
 
-
-def update_running_mean(gradient: Tensor, mean: Tensor | None, momentum: float | Tensor) -> Tensor:
+def update_running_mean(gradient: Tensor, mean: Tensor | None, momentum: float) -> Tensor:
     """Return m <- momentum m + (1 - momentum) gradient. The first m is 0."""
     part = gradient * (1.0 - momentum)
     return part if mean is None else mean * momentum + part
@@ -163,7 +153,3 @@ def _compute_root(values: Tensor) -> Tensor:
 def _compute_pull(offset: Tensor, strength: float, frozen: Tensor | None) -> Tensor:
     pull = offset * strength
     return pull if frozen is None else pull.masked_fill(frozen, 0.0)
-
-
-def _is_set(strength: float | Tensor) -> bool:
-    return isinstance(strength, Tensor) or strength != 0

@@ -20,46 +20,6 @@ STACKABLE_MODELS = ("softmax", "mlp", "fc_mnist")
 """Models of linear layers with ReLU between them, so small that many at once take less time than one by one."""
 
 
-class LinearLayers:
-    """The linear layers of such a model, for vectors of its parameters."""
-
-    def __init__(self, module: nn.Module) -> None:
-        self.shapes = [(m.out_features, m.in_features) for m in module.modules() if isinstance(m, nn.Linear)]
-
-    def split_parameters(self, models: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield the weights (models, out, in) and biases (models, 1, out) of each layer."""
-        start = 0
-        for fan_out, fan_in in self.shapes:
-            middle, end = start + fan_out * fan_in, start + fan_out * fan_in + fan_out
-            yield models[:, start:middle].view(-1, fan_out, fan_in), models[:, None, middle:end]
-            start = end
-
-    @torch.no_grad()
-    def compute_gradients(
-        self, models: Tensor, x: Tensor, y: Tensor, sample_weights: Tensor | None = None
-    ) -> tuple[Tensor, Tensor]:
-        """Return gradients (runs, nodes, d) and losses (runs, nodes) of `Task.loss`; floating y are of a regression.
-
-        x is (runs, nodes, batch, ...). y and the weights of its classes are (runs, nodes, batch). There is a model (d,)
-        for each run, or for each node.
-        """
-        layers = list(self.split_parameters(models))
-        activations = [x.reshape(len(models), -1, self.shapes[0][1])]
-        for weights, bias in layers:
-            activations.append(torch.baddbmm(bias, activations[-1], weights.mT))
-            if len(activations) <= len(layers):
-                activations[-1].relu_()
-        losses, output_grad = _compute_loss_and_output_grad(activations.pop(), y, sample_weights)
-        parts: list[Tensor] = []
-        for (weights, _), inputs in zip(reversed(layers), reversed(activations), strict=True):
-            shape = (y.shape[0] * y.shape[1], y.shape[2], -1)
-            node_grads, node_inputs = output_grad.view(shape), inputs.view(shape)
-            parts += [node_grads.sum(1), (node_grads.mT @ node_inputs).flatten(1)]
-            if inputs is not activations[0]:
-                output_grad = (output_grad @ weights).mul_(inputs > 0)
-        return torch.cat(parts[::-1], 1).view(*y.shape[:2], -1), losses
-
-
 class LearnerGroup:
     """Learners of one small model and of equal settings in this process, whose equal steps are computed at once.
 
@@ -187,12 +147,26 @@ def _are_equal(model: Tensor, other: Tensor) -> bool:
     return torch.equal(model, other)
 
 
+def _split_parameters(module: nn.Module, models: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield the weights (models, out, in) and biases (models, 1, out) of each linear layer."""
+    start = 0
+    for layer in module.modules():
+        if isinstance(layer, nn.Linear):
+            middle = start + layer.out_features * layer.in_features
+            end = middle + layer.out_features
+            yield models[:, start:middle].view(-1, layer.out_features, layer.in_features), models[:, None, middle:end]
+            start = end
+
+
 def _compute_loss_and_output_grad(outputs: Tensor, y: Tensor, sample_weights: Tensor | None) -> tuple[Tensor, Tensor]:
-    """Return the losses (runs, nodes) and their gradient by the outputs (models, samples, classes)."""
-    targets, batch_size = y.reshape(len(outputs), -1, 1), y.shape[2]
+    """Return the losses of `Task.loss` (learners,) and their gradient by the outputs (models, samples, classes).
+
+    y and the weights of its classes are (learners, batch). Floating y are of a regression.
+    """
+    targets, batch_size = y.reshape(len(outputs), -1, 1), y.shape[1]
     if y.is_floating_point():
         errors = outputs - targets
-        return errors.square().view(y.shape).mean(2) / 2, errors / batch_size
+        return errors.square().view(y.shape).mean(1) / 2, errors / batch_size
     scores = outputs.log_softmax(2)
     losses, output_grad = -scores.gather(2, targets), torch.zeros_like(scores)
     if sample_weights is None:
@@ -201,17 +175,34 @@ def _compute_loss_and_output_grad(outputs: Tensor, y: Tensor, sample_weights: Te
         weights = sample_weights.reshape(targets.shape)
         losses *= weights
         output_grad.scatter_(2, targets, weights / -batch_size)
-    return losses.view(y.shape).mean(2), torch_internals.backpropagate_log_softmax(output_grad, scores, 2)
+    return losses.view(y.shape).mean(1), torch_internals.backpropagate_log_softmax(output_grad, scores, 2)
 
 
+@torch.no_grad()
 def _compute_next_gradients(learners: Sequence[Learner], models: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the gradients (learners, d) and losses (learners,) on the next batch of each learner."""
+    """Return the gradients (learners, d) and losses (learners,) on the next batch of each learner.
+
+    There is one model (d,) for all learners, or one for each.
+    """
     batches = zip(*(learner.draw_batch() for learner in learners), strict=True)
-    x, y = (move_batch(torch.stack(parts)[None], models.device) for parts in batches)  # one copy for all learners
+    x, y = (move_batch(torch.stack(parts), models.device) for parts in batches)  # one copy for all learners
     class_weights = learners[0].task.weight_tensor
     sample_weights = None if class_weights is None else class_weights.to(models)[y]
-    gradients, losses = LinearLayers(learners[0].module).compute_gradients(models, x, y, sample_weights)
-    return gradients[0], losses[0]
+    layers = list(_split_parameters(learners[0].module, models))
+    activations = [x.reshape(len(models), -1, layers[0][0].shape[2])]
+    for weights, bias in layers:
+        activations.append(torch.baddbmm(bias, activations[-1], weights.mT))
+        if len(activations) <= len(layers):
+            activations[-1].relu_()
+    losses, output_grad = _compute_loss_and_output_grad(activations.pop(), y, sample_weights)
+    parts: list[Tensor] = []
+    shape = (*y.shape[:2], -1)
+    for (weights, _), inputs in zip(reversed(layers), reversed(activations), strict=True):
+        node_grads, node_inputs = output_grad.view(shape), inputs.view(shape)
+        parts += [node_grads.sum(1), (node_grads.mT @ node_inputs).flatten(1)]
+        if inputs is not activations[0]:
+            output_grad = (output_grad @ weights).mul_(inputs > 0)
+    return torch.cat(parts[::-1], 1), losses
 
 
 def _record_steps(learners: Sequence[Learner], steps: int, losses: Tensor) -> None:

@@ -13,7 +13,7 @@ Attackers that do not know the samples behind `server_loss` use the distance to 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -24,7 +24,7 @@ from torch import Tensor
 from byzflow import passes
 from byzflow.errors import ExtraError
 from byzflow.gram import Gram
-from byzflow.layout import Flat, create_on_cpu, supports_float64
+from byzflow.layout import Flat, create_on_cpu
 from byzflow.operators import (
     Attack,
     ClampedMixing,
@@ -42,8 +42,6 @@ from byzflow_attacks.directions import compute_combination_norm
 NUM_SAMPLED_COORDINATES = 1 << 10
 NUM_REFINED_PEAKS = 5  # maxima that are refined at a time
 NUM_REFINEMENTS, NUM_PARENTS = 3, 2  # of `search_by_variation`
-Search = Generator[Tensor, Sequence[float], Tensor]
-"""Yields the weights of rows to try, (rows, num_points), and is sent their damages. Returns the best weights."""
 
 
 @dataclass(frozen=True)
@@ -67,40 +65,14 @@ class SearchingAttack(Attack, RowsOperator):
         candidates = Candidates(
             rows, self.compute_extra_vectors(rows), self.f, against, against_state, knows_samples=self.knows_samples
         )
-        return self._run_searches([candidates])[0]
-
-    @create_on_cpu
-    def each(self, problems: Sequence[Any], *, against: str | Operator | None = None, **extras: Any) -> list[Any]:
-        """Return the f rows for each of these problems, whose searches go on side by side."""
-        row_sets = [] if extras or self.knows_samples or not self.f else [Rows.of(rows) for rows in problems]
-        if not row_sets or not supports_float64(row_sets[0].layout.device):
-            return super().each(problems, against=against, **extras)
-        candidates = [Candidates(rows, self.compute_extra_vectors(rows), self.f, against) for rows in row_sets]
-        results = self._run_searches(candidates)
-        return [rows.layout.restore_all(result * self.f) for rows, result in zip(row_sets, results, strict=True)]
-
-    def _run_searches(self, candidates: Sequence[Candidates]) -> list[list[Flat]]:
-        """Return the most harmful vector of each, of the same aggregator."""
-        searches = [self.search_worst_vector(problem) for problem in candidates]
-        best: list[Tensor | None] = [None] * len(searches)
-        feedback: dict[int, Sequence[float] | None] = dict.fromkeys(range(len(searches)))
-        while feedback:
-            proposals = {}
-            for k, values in feedback.items():
-                try:
-                    proposals[k] = searches[k].send(values)  # type: ignore[arg-type]  # None starts it
-                except StopIteration as end:
-                    best[k] = end.value
-            damages = _measure_damages([(candidates[k], rows) for k, rows in proposals.items()])
-            feedback = dict(zip(proposals, damages, strict=True))
-        return [problem.build_attack_vector(w) for problem, w in zip(candidates, best, strict=True) if w is not None]
+        return candidates.build_attack_vector(self.search_worst_vector(candidates))
 
     def compute_extra_vectors(self, rows: AnyRows) -> list[Rows]:
         """Return vectors that the search may use besides the honest rows."""
         return []
 
-    def search_worst_vector(self, candidates: Candidates) -> Search:
-        """Search the most harmful vector."""
+    def search_worst_vector(self, candidates: Candidates) -> Tensor:
+        """Return the weights of the most harmful vector, (num_points,)."""
         raise NotImplementedError
 
 
@@ -193,6 +165,37 @@ class Candidates:
         )
         return None if walk.mixing is None else torch.from_numpy(walk.mixing)
 
+    def measure_damages(self, weights: Tensor) -> list[float]:
+        """Return the damage of each candidate, (k, num_points). They are one stack, if the aggregator takes one."""
+        mixing = [stage for stage in self.stages if isinstance(stage, Mixing)]
+        is_stackable = all(
+            vars(type(stage)).get("stackable", False) and not self._select_stage_extras(stage, "weights")
+            for stage in mixing
+        )
+        if not self.is_gram_based or self.state_vectors or not is_stackable:
+            return [self.measure_damage(row) for row in weights]
+        h = self.rows.n
+        honest = torch.eye(h, self.num_points, dtype=torch.float64).expand(len(weights), -1, -1)
+        inner = self.gram.inner.repeat(len(weights), 1, 1)
+        small = Gram(inner, h, self.gram.vectors).mixed(torch.cat([honest, weights.unsqueeze(1)], 1)).inner
+        index = torch.tensor([*range(h), *[h] * self.f, small.shape[-1] - 1])
+        gram = Gram(small[:, index][:, :, index], self.n)
+        walk = passes.RowsChainMixer(gram)
+        walk.apply_stages(mixing, lambda stage: passes.compute_stage_weights(stage, walk.gram))
+        if isinstance(self.stages[-1], CoordinateWise):
+            lines = torch.cat([honest, weights.unsqueeze(1).expand(-1, self.f, -1)], 1)
+            lines = lines if walk.mixing is None else torch.from_numpy(walk.mixing) @ lines
+            return self._measure_sample_damages(lines)
+        assert walk.mixing is not None
+        deviation = torch.from_numpy(walk.mixing[:, 0].copy())
+        if self.direction is not None:
+            return self._measure_movements(deviation, weights)
+        deviation[:, :h] -= self.target / h
+        points = torch.cat([deviation, -deviation.sum(1, keepdim=True)], 1)
+        squares = (points.unsqueeze(1) @ gram.inner @ points.unsqueeze(2)).flatten()
+        damages: list[float] = squares.clamp(min=0).sqrt().tolist()
+        return damages
+
     def measure_damage(self, weights: Tensor) -> float:
         """Return the distance from the aggregator's result to the target, or its movement along the direction.
 
@@ -241,19 +244,20 @@ class Candidates:
         has_weight = (mixing[:, : self.n] != 0).any(0)
         return int(has_weight[self.rows.n :].sum()) == min(self.f, int(has_weight.sum()))
 
-    def search_strongest_step(self, start: Tensor, slope: Tensor, limit: float) -> Search:
+    def search_strongest_step(self, start: Tensor, slope: Tensor, limit: float) -> Tensor:
         """Search the weights of `start + u slope`, 0 <= u <= limit units.
 
         The best u is the largest at which the rows are selected, or else the most harmful one.
         An aggregator that accepts the rows even at the limit does not select. There, too, the damage decides.
         """
-        reach = limit * self.compute_unit_step(slope)
+        unit = self.compute_unit_step(slope)
+        reach = limit * unit
         if not 0 < reach < torch.inf:
             return start
         if self.is_selected(start + reach * slope) is False:
             u = bisect_largest_true(lambda u: self.is_selected(start + u * slope) is True, reach)
         else:
-            u = yield from search_maximum(lambda u: start + u * slope, 0, reach, self.compute_unit_step(slope))
+            u = search_maximum(lambda u: self.measure_damages(start + u * slope), 0, reach, unit)
         return start + u * slope
 
     def _select_stage_extras(self, stage: Operator, method: str) -> dict[str, Any]:
@@ -366,45 +370,6 @@ class Candidates:
         return float(self._compute_sample_damage(aggregate(poisoned, rest)))
 
 
-def _measure_damages(proposals: Sequence[tuple[Candidates, Tensor]]) -> list[list[float]]:
-    """Return the damage of each proposed row, (rows, num_points), to one aggregator.
-
-    All of them are one stack of problems, if the aggregator takes one.
-    """
-    if not proposals:
-        return []
-    first = proposals[0][0]
-    mixing = [stage for stage in first.stages if isinstance(stage, Mixing)]
-    is_stackable = all(
-        vars(type(stage)).get("stackable", False) and not first._select_stage_extras(stage, "weights")
-        for stage in mixing
-    )
-    if not first.is_gram_based or first.state_vectors or not is_stackable:
-        return [[problem.measure_damage(row) for row in rows] for problem, rows in proposals]
-    h, sizes, weights = first.rows.n, [len(rows) for _, rows in proposals], torch.cat([rows for _, rows in proposals])
-    honest = torch.eye(h, first.num_points, dtype=torch.float64).expand(len(weights), -1, -1)
-    inner = torch.cat([problem.gram.inner.expand(len(rows), -1, -1) for problem, rows in proposals])
-    small = Gram(inner, h, first.gram.vectors).mixed(torch.cat([honest, weights.unsqueeze(1)], 1)).inner
-    index = torch.tensor([*range(h), *[h] * first.f, small.shape[-1] - 1])
-    gram = Gram(small[:, index][:, :, index], first.n)
-    walk = passes.RowsChainMixer(gram)
-    walk.apply_stages(mixing, lambda stage: passes.compute_stage_weights(stage, walk.gram))
-    if isinstance(first.stages[-1], CoordinateWise):
-        lines = torch.cat([honest, weights.unsqueeze(1).expand(-1, first.f, -1)], 1)
-        lines = lines if walk.mixing is None else torch.from_numpy(walk.mixing) @ lines
-        parts = torch.split(lines, sizes)
-        return [problem._measure_sample_damages(part) for (problem, _), part in zip(proposals, parts, strict=True)]
-    assert walk.mixing is not None
-    deviation = torch.from_numpy(walk.mixing[:, 0].copy())
-    if first.direction is not None:
-        mixings = zip(proposals, torch.split(deviation, sizes), strict=True)
-        return [problem._measure_movements(part, rows) for (problem, rows), part in mixings]
-    deviation[:, :h] -= first.target / h
-    points = torch.cat([deviation, -deviation.sum(1, keepdim=True)], 1)
-    squares = (points.unsqueeze(1) @ gram.inner @ points.unsqueeze(2)).flatten()
-    return [part.tolist() for part in torch.split(squares.clamp(min=0).sqrt(), sizes)]
-
-
 def select_known_state(aggregator: Operator, state: Mapping[str, Any] | None, knows_samples: bool) -> dict[str, Any]:
     """Return the extras of the aggregator's call that the attackers know. Raises ExtraError for invalid ones."""
     known = {name: value for name, value in (state or {}).items() if value is not None}
@@ -432,13 +397,13 @@ def _sample_coordinate_indices(d: int) -> Tensor:
 
 
 def search_maximum(
-    rows_at: Callable[[Tensor], Tensor], low: float, high: float, unit: float, evaluations: int = 200
-) -> Generator[Tensor, Sequence[float], float]:
+    values_at: Callable[[Tensor], Sequence[float]], low: float, high: float, unit: float, evaluations: int = 200
+) -> float:
     """Search [low, high] for the position at which a value is largest, with this number of evaluations.
 
     The first positions are closer together near 0. The next ones are around the best so far. Of equally good positions,
-    up to a factor of 1e-9, the result is the nearest to 0, and of two such the positive one. This generator yields
-    `rows_at(positions)`, with positions (k, 1), and expects their values from `send`.
+    up to a factor of 1e-9, the result is the nearest to 0, and of two such the positive one. `values_at` gets
+    several positions at a time, (k, 1).
     """
     reach: float = max(abs(low), abs(high))
     unit = min(unit, reach)
@@ -451,7 +416,7 @@ def search_maximum(
     values: dict[float, float] = {}
     pending = sorted(grid)
     while pending:
-        values |= zip(pending, (yield rows_at(torch.tensor(pending, dtype=torch.float64)[:, None])), strict=True)
+        values |= zip(pending, values_at(torch.tensor(pending, dtype=torch.float64)[:, None]), strict=True)
         positions = sorted(values)
         heights = [values[u] for u in positions]
         padded = [-torch.inf, *heights, -torch.inf]
@@ -466,16 +431,16 @@ def search_maximum(
 
 
 def search_by_variation(
-    rows_at: Callable[[Tensor], Tensor], tries: Tensor, vary: Callable[[Tensor, float], Tensor], count: int
-) -> Search:
-    """Search `rows_at(tries)`. Each refinement adds `count` tries by `vary(best ones, step)`, and halves the step."""
-    damages = list((yield rows_at(tries)))
+    damages_at: Callable[[Tensor], list[float]], tries: Tensor, vary: Callable[[Tensor, float], Tensor], count: int
+) -> Tensor:
+    """Return the most harmful try. Each refinement adds `count` by `vary(best ones, step)`, and halves the step."""
+    damages = damages_at(tries)
     for refinement in range(NUM_REFINEMENTS):
         parents = tries[_rank_damages(damages)[torch.arange(count) % NUM_PARENTS]]
         children = vary(parents, 0.5**refinement)
         tries = torch.cat([tries, children])
-        damages += yield rows_at(children)
-    return rows_at(tries[_rank_damages(damages)[0]])
+        damages += damages_at(children)
+    return tries[_rank_damages(damages)[0]]
 
 
 def _rank_damages(damages: list[float]) -> Tensor:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from byzflow.operators import param, seeded
-from byzflow_attacks.candidates import NUM_REFINEMENTS, Candidates, Search, SearchingAttack, search_by_variation
+from byzflow_attacks.candidates import NUM_REFINEMENTS, Candidates, SearchingAttack, search_by_variation
 
 # The unit is the spread of the honest updates.
 MIN_LOG2_RADIUS, MAX_LOG2_RADIUS = -1.0, 3.0
@@ -32,14 +32,15 @@ class OptMixture(SearchingAttack):
     target: float = param("multiple of the honest mean from which the result is moved away", 3.0, ge=1, le=1000)
     evaluations: int = param("number of mixtures to try", 200, ge=20, le=100_000)
 
-    def search_worst_vector(self, candidates: Candidates) -> Search:
+    def search_worst_vector(self, candidates: Candidates) -> Tensor:
         """Search the honest mean plus an offset in the span of the honest rows."""
         candidates.target = self.target
         mean, draws = candidates.mean, _Directions(candidates, seeded(0, self.name, 0))
         count = self.evaluations // (NUM_REFINEMENTS + 2)
         radii = torch.logspace(MIN_LOG2_RADIUS, MAX_LOG2_RADIUS, 2 * count, base=2, dtype=torch.float64)
         offsets = draws.draw_starts(2 * count) * radii[:, None]
-        return search_by_variation(lambda offset: mean + offset, offsets, draws.vary_offsets, count)
+        offset = search_by_variation(lambda x: candidates.measure_damages(mean + x), offsets, draws.vary_offsets, count)
+        return mean + offset
 
 
 class _Directions:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
+from torch import Tensor
+
 from byzflow.operators import param
 from byzflow.rows import AnyRows, Rows
-from byzflow_attacks.candidates import Candidates, Search, SearchingAttack, search_maximum
+from byzflow_attacks.candidates import Candidates, SearchingAttack, search_maximum
 from byzflow_attacks.directions import StandardDeviation, compute_column_vector
 
 
@@ -34,11 +36,13 @@ class OptALIE(SearchingAttack):
     def compute_extra_vectors(self, rows: AnyRows) -> list[Rows]:
         return [compute_column_vector(rows, StandardDeviation())]
 
-    def search_worst_vector(self, candidates: Candidates) -> Search:
+    def search_worst_vector(self, candidates: Candidates) -> Tensor:
         """Search mean - z std."""
         mean, slope = candidates.mean, -candidates.build_vector_weights(0)
         unit = candidates.compute_unit_step(slope)
-        z = yield from search_maximum(lambda z: mean + z * slope, -self.limit, self.limit, unit, self.evaluations)
+        z = search_maximum(
+            lambda z: candidates.measure_damages(mean + z * slope), -self.limit, self.limit, unit, self.evaluations
+        )
         return mean + z * slope
 
 
@@ -57,11 +61,11 @@ class OptIPM(SearchingAttack):
     evaluations: int = param("number of attack strengths to try", 200, ge=20, le=100_000)
     target: float = param("multiple of the honest mean from which the result is moved away", 1.0, ge=1, le=1000)
 
-    def search_worst_vector(self, candidates: Candidates) -> Search:
+    def search_worst_vector(self, candidates: Candidates) -> Tensor:
         """Return -tau mean. The search is finer where the row is near the mean: there, u = tau + 1 is near 0."""
         candidates.target = self.target
         mean = candidates.mean
         low, high = 1 - self.limit, 1 + self.limit
         unit = candidates.compute_unit_step(mean)
-        u = yield from search_maximum(lambda u: mean - u * mean, low, high, unit, self.evaluations)
+        u = search_maximum(lambda u: candidates.measure_damages(mean - u * mean), low, high, unit, self.evaluations)
         return mean - u * mean

@@ -6,12 +6,13 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 import torch
+from torch import Tensor
 
 from byzflow.errors import SpecError
 from byzflow.operators import param
 from byzflow.rows import AnyRows, Rows
 from byzflow_attacks import directions
-from byzflow_attacks.candidates import Candidates, Search, SearchingAttack
+from byzflow_attacks.candidates import Candidates, SearchingAttack
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,7 @@ class DynOpt(SearchingAttack):
             for rule in directions.select_direction_pivots(self.direction).values()
         ]
 
-    def search_worst_vector(self, candidates: Candidates) -> Search:
+    def search_worst_vector(self, candidates: Candidates) -> Tensor:
         """Return mean + gamma p."""
         if candidates.vectors:
             slope = -candidates.build_vector_weights(0)
@@ -86,6 +87,6 @@ class HiddenVulnerability(SearchingAttack):
                 start += leaf.numel
         return [ones]
 
-    def search_worst_vector(self, candidates: Candidates) -> Search:
+    def search_worst_vector(self, candidates: Candidates) -> Tensor:
         """Return mean + gamma times that vector."""
         return candidates.search_strongest_step(candidates.mean, candidates.build_vector_weights(0), self.limit)

@@ -15,7 +15,7 @@ from byzflow.layout import Flat, create_on_cpu
 from byzflow.operators import Operator, Step, param, seeded
 from byzflow.poisoning import CourseAttack
 from byzflow.rows import AnyRows, Mixed, Rows
-from byzflow_attacks.candidates import NUM_REFINEMENTS, Candidates, Search, SearchingAttack, search_by_variation
+from byzflow_attacks.candidates import NUM_REFINEMENTS, Candidates, SearchingAttack, search_by_variation
 
 # The unit is the median honest norm. The reach is limited, since a rule without a bound would reward any norm.
 MIN_LOG2_PUSH, MAX_LOG2_PUSH = -1.0, 3.0
@@ -59,15 +59,15 @@ class UndoingAttack(SearchingAttack, CourseAttack):
         if not self.f:
             return []
         candidates = Candidates(rows, [course], self.f, against, state, knows_samples=self.knows_samples)
-        return self._run_searches([candidates])[0]
+        return candidates.build_attack_vector(self.search_worst_vector(candidates))
 
-    def search_worst_vector(self, candidates: Candidates) -> Search:
+    def search_worst_vector(self, candidates: Candidates) -> Tensor:
         """Search the span of the honest rows and the course."""
         candidates.direction = candidates.build_vector_weights(0)
         draws = _Draws(candidates, seeded(0, self.name, 0))
         count = self.evaluations // (NUM_REFINEMENTS + 3)
         tries = draws.list_starts(self.evaluations - NUM_REFINEMENTS * count)
-        return search_by_variation(lambda weights: weights, tries, draws.vary_tries, count)
+        return search_by_variation(candidates.measure_damages, tries, draws.vary_tries, count)
 
 
 @dataclass(frozen=True)

@@ -41,7 +41,7 @@ def train_and_get_error(settings):
     for key, value in settings.items():
         section, name = key.split(".")
         config.setdefault(section, {})[name] = value
-    ((_, _, error),) = train_for_peer([config], alone=True)
+    _, _, error = train_for_peer(config)
     return error
 
 

@@ -194,7 +194,7 @@ def test_each_operator_trains_without_an_attack(tmp_path: Path, name: str) -> No
     data |= {"aggregator": name} if is_last else {"pre_aggregators": [name]}
     (tmp_path / "c.json").write_text(json.dumps(data))
     (run,) = read_plan(str(tmp_path / "c.json"), ["data.name=synthetic", "model.name=softmax"]).runs
-    ((metrics, _, error),) = train([run.config.as_dict()], alone=True)
+    metrics, _, error = train(run.config.as_dict())
     assert metrics, error
 
 

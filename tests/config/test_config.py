@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from byzflow.config import build, config, schemas
-from byzflow.config.resolved import Resolved
+from byzflow.config.resolved import Resolved, compute_lr
 from byzflow.config.typed_file import read_config_file
 from byzflow.errors import SpecError
 from tests.learning.dataset_files import write_random_mnist
@@ -235,7 +235,7 @@ def test_the_step_size_falls_at_milestones(tmp_path: Path) -> None:
         write_config(tmp_path, ""), ["training.milestones=[2, 3]", "training.lr_decay=0.1", "training.lr=1"]
     )
     resolved = Resolved(settings, "star")
-    assert [resolved.make_local_step(number).lr for number in range(4)] == pytest.approx([1, 1, 0.1, 0.01])
+    assert [compute_lr(resolved.config.training, number) for number in range(4)] == pytest.approx([1, 1, 0.1, 0.01])
 
 
 def test_no_node_trains_on_validation_data(tmp_path: Path) -> None:

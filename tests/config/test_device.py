@@ -57,7 +57,7 @@ def test_a_sweep_is_checked_without_its_device_and_has_one(tmp_path):
     with pytest.raises(SpecError, match=r"sweep\.mean\.training\.device"):
         read_plan(write_config(tmp_path, RUN_CONFIG + SWEEP + '"training.device" = ["cpu", "auto"]'))
     with pytest.raises(SpecError, match="cuda:99"):
-        trainer.train_for_peer([plan.runs[0].config.as_dict()])
+        trainer.train_for_peer(plan.runs[0].config.as_dict())
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from contextlib import nullcontext
 
 import pytest
 import torch
@@ -14,7 +13,6 @@ from byzflow.actors.tiles import aggregate_over
 from byzflow.cli import group
 from byzflow.config import config, schemas
 from byzflow.config.build import run_rounds
-from byzflow.experiments import fleet
 from byzflow.federation import AttackNode, Federation, LearnerNode
 from byzflow.learning import load, load_model, make_model
 from byzflow.transport.link import Frame
@@ -181,27 +179,6 @@ def test_peers_over_tcp_have_different_devices(tmp_path, description_file):
         return {node: outcome.metrics["loss"] for node, outcome in outcomes.items()}
 
     assert_close(train_peers(DEVICE), train_peers("cpu"))
-
-
-@pytest.mark.parametrize("exchange", [(), (*GRADIENTS, "training.worker_momentum=0.9")], ids=["updates", "gradients"])
-def test_a_fleet_equals_its_twin(config_file, exchange, monkeypatch):
-    def train_fleet(device, context):
-        points = [
-            ("aggregation.aggregator=median", "attack.name=opt_ipm", "training.class_weights=balanced"),
-            ("attack.name=alie", "training.weight_decay=0.01"),
-            ("aggregation.aggregator=centered_clipping(tau=0.1)", "attack.name=gaussian"),
-        ]
-        configs = [config.load(config_file, [*exchange, *point]).on_device(device) for point in points]
-        assert len({fleet.get_fleet_key(settings) for settings in configs} - {None}) == 1
-        with context:
-            return [[value for *_, value in metrics] for metrics in fleet.train_fleets(configs)]
-
-    devices, run_stack = set(), fleet.run_stack
-    baseline = train_fleet(None, nullcontext())
-    monkeypatch.setattr(fleet, "run_stack", lambda *args: devices.add(args[1][0].device) or run_stack(*args))
-    assert_close(train_fleet(DEVICE, nullcontext()), baseline)
-    assert_close(train_fleet(DEVICE, GPU), baseline)
-    assert devices == {GPU}
 
 
 def test_a_sweep_names_its_device_and_keeps_its_ids(config_file, tmp_path):

@@ -1,4 +1,4 @@
-"""Each key means the same in every way to train: each node alone, all nodes at once, and many runs at once."""
+"""Each key means the same in every way to train: each node alone, and all nodes at once."""
 
 from __future__ import annotations
 
@@ -12,9 +12,8 @@ from byzflow.config.config import Config
 from byzflow.config.resolved import Resolved
 from byzflow.config.typed_file import convert_to_struct
 from byzflow.errors import SpecError
-from byzflow.experiments import fleet
 from byzflow.experiments.identity import extract_settings
-from byzflow.experiments.trainer import _train_alone
+from byzflow.experiments.trainer import train
 from tests.tiers import weekly_case
 
 BASE_CONFIG = {
@@ -24,19 +23,17 @@ BASE_CONFIG = {
 }  # fmt: skip
 GRADIENTS = {"training.worker_momentum": 0.5}
 OTHER_VALUES: Mapping[str, Any] = {
-    "federation.topology": "mesh", "federation.exchange": "gradients", "nodes.count": 7, "data.name": "digits",
-    "data.partition": "iid", "data.train": 150, "model.name": "mlp", "training.momentum": 0.2, "attack.name": "ipm",
-    "training.worker_momentum": 0.9, "training.milestones": [1], "aggregation.aggregator": "median",
-    "training.lr_decay": 0.1, "training.class_weights": {"1": 5.0}, "data.label": None, "data.person": None,
+    "federation.exchange": "gradients", "nodes.count": 7, "data.name": "digits",
+    "model.name": "mlp", "training.momentum": 0.2,
+    "training.worker_momentum": 0.9, "training.milestones": [1],
+    "training.lr_decay": 0.1, "training.class_weights": {"1": 5.0},
     "training.optimizer": "adam", "training.lr_schedule": "cosine", "training.augment": ["crop", "flip"],
 }  # fmt: skip
 """Another value of keys for which none of ANY would do."""
+STACKED_INPUTS = ("federation.exchange", "nodes.count", "nodes.byzantine", "data.name", "data.gamma", "model.name")
+"""The keys outside of [training] that change the models or the batches of a stack."""
 GENERIC_VALUES = (0.5, 2, True, False)
 PREREQUISITES: Mapping[str, Mapping[str, Any]] = {
-    "data.alpha": {"data.partition": "dirichlet"},
-    "data.share": {"data.partition": "label_skew"},
-    "data.per_node": {"data.partition": "label_skew"},
-    "data.test_share": {"data.name": "digits"},
     "training.lr_decay": {"training.milestones": [1]},
     "training.augment": {"data.name": "tests.config.images:load"},
 }
@@ -57,7 +54,6 @@ def make_config_with_changed_key(key: str, base: Mapping[str, Any]) -> Config | 
     for value in (OTHER_VALUES[key],) if key in OTHER_VALUES else GENERIC_VALUES:
         try:
             config = make_config({**base, key: value})
-            fleet.get_fleet_key(config)
             Resolved(config, "star").exchange  # noqa: B018 (it refuses keys without effect)
         except SpecError:
             continue
@@ -67,7 +63,7 @@ def make_config_with_changed_key(key: str, base: Mapping[str, Any]) -> Config | 
 
 
 def train_and_collect_metrics(config: Config) -> dict[Any, Any]:
-    metrics, _, error = _train_alone(config)
+    metrics, _, error = train(config.as_dict())
     assert not error, error
     return {(round, name): value for round, name, value in metrics}
 
@@ -75,12 +71,13 @@ def train_and_collect_metrics(config: Config) -> dict[Any, Any]:
 @pytest.mark.slow
 @pytest.mark.parametrize("exchanged", [{}, weekly_case(GRADIENTS)], ids=["updates", "gradients"])
 def test_every_way_to_train_knows_every_key(exchanged: Mapping[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    checked_keys, fleet_keys = set(), set()
+    checked_keys = set()
     for key, *_ in key_table.describe_keys():
         is_training_key, base = key.startswith("training."), BASE_CONFIG | exchanged | PREREQUISITES.get(key, {})
-        config = make_config_with_changed_key(key, base)
-        if config is None or not (is_training_key or (fleet.get_fleet_key(config) is not None and not exchanged)):
-            continue  # each of its nodes trains alone
+        is_checked = is_training_key or (key in STACKED_INPUTS and not exchanged)
+        config = make_config_with_changed_key(key, base) if is_checked else None
+        if config is None:
+            continue
         stacked = train_and_collect_metrics(config)
         with monkeypatch.context() as patch:
             patch.setattr(build, "STACKABLE_MODELS", ())
@@ -90,15 +87,6 @@ def test_every_way_to_train_knows_every_key(exchanged: Mapping[str, Any], monkey
             )
         expected = {name: pytest.approx(value, rel=1e-3, abs=1e-5) for name, value in alone.items()}
         assert stacked == expected, key
-        (fleet_metrics,) = (None,) if fleet.get_fleet_key(config) is None else fleet.train_fleets([config])
-        if fleet_metrics is not None:  # else it trains alone
-            assert {(round, name): value for round, name, value in fleet_metrics} == expected, key
-            fleet_keys.add(key)
         checked_keys.add(key)
-    assert checked_keys & fleet_keys >= {
-        "training.lr",
-        "training.momentum",
-        "training.weight_decay",
-        "training.batch_size",
-    }
+    assert checked_keys >= {"training.lr", "training.momentum", "training.weight_decay", "training.batch_size"}
     assert exchanged or checked_keys >= {"training.prox_mu", "training.local_epochs", "nodes.byzantine", "data.gamma"}

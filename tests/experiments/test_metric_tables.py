@@ -13,11 +13,11 @@ from sklearn.linear_model import LinearRegression
 from byzflow.cli import group
 from byzflow.config.data import load_with_holdouts
 from byzflow.errors import SpecError
-from byzflow.experiments import fleet, report
+from byzflow.experiments import report
 from byzflow.experiments.identity import build_stored_config
 from byzflow.experiments.plan import read_plan
 from byzflow.experiments.store import Result, Store
-from byzflow.experiments.trainer import _train_alone
+from byzflow.experiments.trainer import train
 
 pytestmark = pytest.mark.medium
 
@@ -64,15 +64,13 @@ def invoke_report(path, *words):
     return CliRunner().invoke(group, ["report", str(path), *words])
 
 
-def test_fleets_store_the_same_as_single_runs_and_details_of_the_last_round_alone(tmp_path):
+def test_a_run_stores_details_of_the_last_round_alone(tmp_path):
     (tmp_path / "sweep.toml").write_text(SWEEP)
     configs = [run.config for run in read_plan(str(tmp_path / "sweep.toml")).runs]
-    assert fleet.get_fleet_key(configs[0]) == fleet.get_fleet_key(configs[1]) is not None
-    for config, together in zip(configs, fleet.train_fleets(configs), strict=True):
-        alone = {(round, name): value for round, name, value in _train_alone(config)[0]}
-        assert {(round, name): value for round, name, value in together} == pytest.approx(alone, abs=1e-4)
-        assert [name for round, name in alone if round == 10] == ["accuracy", "loss", "balanced_accuracy"]
-        assert (alone[20, "recall/1"] > 0.6) == (config.training.class_weights == "balanced")
+    for config in configs:
+        stored = {(round, name): value for round, name, value in train(config.as_dict())[0]}
+        assert [name for round, name in stored if round == 10] == ["accuracy", "loss", "balanced_accuracy"]
+        assert (stored[20, "recall/1"] > 0.6) == (config.training.class_weights == "balanced")
 
 
 def test_settings_are_chosen_by_the_score(tmp_path):
@@ -80,7 +78,7 @@ def test_settings_are_chosen_by_the_score(tmp_path):
 
     def find_metrics_and_chosen_weights(*overrides):
         plan = read_plan(str(tmp_path / "sweep.toml"), overrides)
-        metrics = fleet.train_fleets([run.config for run in plan.runs])
+        metrics = [train(run.config.as_dict())[0] for run in plan.runs]
         tables = report.build_tables(
             plan, {run.id: Result(values, 1.0) for run, values in zip(plan.runs, metrics, strict=True)}
         )
@@ -142,7 +140,7 @@ def test_lists_and_tables_can_be_values_of_an_axis(tmp_path):
     ]
 
 
-def test_a_regression_on_a_table_reaches_pooled_scikit_learn_in_a_fleet_and_alone(tmp_path):
+def test_a_regression_on_a_table_reaches_pooled_scikit_learn(tmp_path):
     price = 5000 + 300 * X @ [1, -2, 0.5] + 200 * np.random.default_rng(2).normal(size=len(X))
     rare = np.arange(len(X)) % 200 == 0
     rows = (
@@ -158,17 +156,12 @@ def test_a_regression_on_a_table_reaches_pooled_scikit_learn_in_a_fleet_and_alon
     )
     configs = [run.config for run in read_plan(str(tmp_path / "sweep.toml")).runs]
     assert [config.training.lr for config in configs] == [0.01, 0.01]
-    assert fleet.get_fleet_key(configs[0]) == fleet.get_fleet_key(configs[1]) is not None
-    together, alone = (
-        {name: value for _, name, value in values}
-        for values in (fleet.train_fleets(configs)[1], _train_alone(configs[1])[0])
-    )
-    assert together == pytest.approx(alone, rel=1e-3)
+    stored = {name: value for _, name, value in train(configs[1].as_dict())[0]}
     split = load_with_holdouts(configs[1])[0]
     pooled = LinearRegression().fit(split.train_x, split.train_y)
-    assert alone["r2"] == pytest.approx(pooled.score(split.test_x, split.test_y), abs=0.01)
-    assert alone["rmse"] == pytest.approx(200, rel=0.15)
-    assert alone["site/north/samples"] + alone["site/south/samples"] == len(split.test_y)
+    assert stored["r2"] == pytest.approx(pooled.score(split.test_x, split.test_y), abs=0.01)
+    assert stored["rmse"] == pytest.approx(200, rel=0.15)
+    assert stored["site/north/samples"] + stored["site/south/samples"] == len(split.test_y)
 
 
 def test_a_regression_is_reported_by_r2(tmp_path):

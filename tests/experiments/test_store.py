@@ -197,12 +197,12 @@ def test_a_result_that_comes_with_an_interrupt_is_stored(sweep_file: Path, monke
     async def run_and_cancel_sweep() -> None:
         sweep_task = asyncio.current_task()
 
-        async def cancel_and_return_result(*_: object) -> list[Any]:
+        async def cancel_and_return_result(*_: object) -> trainer.PlainResult:
             assert sweep_task is not None
             sweep_task.cancel()
             for _ in range(20):  # turns of the loop, in which the sweep learns of it
                 await asyncio.sleep(0)
-            return [([(1, "accuracy", 0.5)], 1.0, "")]
+            return [(1, "accuracy", 0.5)], 1.0, ""
 
         monkeypatch.setattr(ActorPool, "run_subtask", cancel_and_return_result)
         with Store(path) as run_store:
@@ -213,9 +213,9 @@ def test_a_result_that_comes_with_an_interrupt_is_stored(sweep_file: Path, monke
     assert Store(path).read_results() == {run.id: ONE_ROUND}
 
 
-def mark_start_and_hang(configs: Any, alone: bool) -> None:
+def mark_start_and_hang(settings: Any) -> None:
     """A run that hears no cancellation, as torch hears none."""
-    Path(configs[0]["federation"]["name"]).write_text("began")
+    Path(settings["federation"]["name"]).write_text("began")
     time.sleep(3600)
 
 

@@ -28,11 +28,10 @@ from byzflow.config.config import Config, Section, TrainingSection, parse_config
 from byzflow.config.typed_file import convert_to_struct
 from byzflow.errors import SpecError
 from byzflow.experiments import report
-from byzflow.experiments.fleet import train_fleets
 from byzflow.experiments.identity import RESULT_NEUTRAL_KEYS, compute_run_id, hash_module_source
 from byzflow.experiments.plan import PRESETS, read_plan
 from byzflow.experiments.store import Result, Store
-from byzflow.experiments.trainer import train_for_peer
+from byzflow.experiments.trainer import train, train_for_peer
 from byzflow.registry import plugins as registry
 from byzflow.registry.auto import ADVISED
 from tests.preloaded import preloaded_python
@@ -484,12 +483,12 @@ def read_stored_metrics(path: Path) -> list[Any]:
 )
 def test_a_peer_cannot_name_code_of_this_machine(changes: dict[str, Any]) -> None:
     with pytest.raises(SpecError, match=r"another machine.*no model"):
-        train_for_peer([changes])
+        train_for_peer(changes)
 
 
 def test_a_peer_cannot_write_files_of_this_machine(tmp_path: Path) -> None:
     file, small = str(tmp_path / "here"), {"rounds": 1, "ledger": str(tmp_path / "here")}
-    ((metrics, _, error),) = train_for_peer([{"federation": small, "metrics": {"file": f"{file}.csv"}}])
+    metrics, _, error = train_for_peer({"federation": small, "metrics": {"file": f"{file}.csv"}})
     assert metrics
     assert not error
     assert not list(tmp_path.iterdir())
@@ -546,9 +545,7 @@ def test_a_published_result_shows_in_its_short_form(name: str) -> None:
     settings = {**SHORT_PRESETS[name], "federation.seed": "[0, 1]", "metrics.every": "1000"}
     runs = read_plan(f"{name}-digits", [f"{key}={value}" for key, value in settings.items()]).runs
     assert len(runs) == 4
-    accuracies = [
-        dict(map(itemgetter(1, 2), metrics or ()))["accuracy"] for metrics in train_fleets([run.config for run in runs])
-    ]
+    accuracies = [dict(map(itemgetter(1, 2), train(run.config.as_dict())[0]))["accuracy"] for run in runs]
     assert sum(accuracies[2:]) / 2 > sum(accuracies[:2]) / 2 + 0.15, accuracies
 
 

@@ -18,7 +18,7 @@ from byzflow.learning import make_model
 from byzflow.learning.learner import Learner
 from byzflow.learning.steps.metrics import MAX_DETAILED_CLASSES, compute_metrics, evaluate, list_metric_names
 from byzflow.learning.task import Task, compute_balanced_weights, resolve_class_weights
-from byzflow.learning.together import LinearLayers
+from byzflow.learning.together import _compute_next_gradients
 
 
 def draw_scores_and_labels(classes, present, ties, n=1500):
@@ -161,11 +161,8 @@ def test_stacked_gradients_equal_autograd(task):
     x = torch.randn(12, 4, generator=torch.Generator().manual_seed(0))
     y = x.sum(1) if task.regression else torch.arange(12) % 3
     learner = Learner(make_model("mlp", (4,), 1 if task.regression else 3), (x, y), task=task)
-    weights = None if task.regression else task.weight_tensor[y][None, None]
-    gradients, losses = LinearLayers(learner.module).compute_gradients(
-        learner.model.get()[None], x[None, None], y[None, None], weights
-    )
-    assert torch.allclose(gradients[0, 0], learner.gradient(x, y), atol=1e-6)
+    gradients, losses = _compute_next_gradients([learner], learner.model.get()[None])
+    assert torch.allclose(gradients[0], learner.gradient(x, y), atol=1e-6)
     assert float(losses) == pytest.approx(learner.last_loss)
 
 

@@ -13,7 +13,6 @@ from torch import Tensor
 import byzflow
 from byzflow.errors import ExtraError, NotEnoughSenders, SpecError
 from byzflow.operators import Operator
-from byzflow.registry.spec import parse_attack
 from byzflow.rows import Rows
 from byzflow_attacks.candidates import NUM_SAMPLED_COORDINATES, Candidates, bisect_largest_true, search_maximum
 from byzflow_attacks.directions import StandardDeviation, compute_column_vector
@@ -140,16 +139,6 @@ def test_sampled_coordinates_suffice_for_coordinate_wise_aggregators() -> None:
     assert measure_damage(defence, x, malicious[0], f) >= 0.95 * max(grid)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("spec", ["nnm | trimmed_mean", "geometric_median", "caf", "bulyan"])
-def test_batched_searches_equal_single_searches(spec: str) -> None:
-    problems = [draw_honest_rows(seed=seed).float() for seed in range(5)]
-    for name in ("opt_alie(evaluations=20)", "opt_ipm", "dyn_opt"):
-        alone = [byzflow.attack(name, x, f=2, against=spec) for x in problems]
-        together = parse_attack(name, 2).each(problems, against=spec)
-        assert all(torch.equal(a, b) for a, b in zip(alone, together, strict=True))
-
-
 @pytest.mark.medium
 def test_honest_rows_are_untouched() -> None:
     x = draw_honest_rows().float()
@@ -186,13 +175,7 @@ def test_limit_is_kept(attack: str, limit: float) -> None:
 
 def find_argmax(objective: Callable[[float], float]) -> float:
     """The place from -20 to 20 at which `search_maximum` finds the largest value."""
-    search = search_maximum(lambda u: u, -20, 20, 1.0)
-    places = next(search)
-    while True:
-        try:
-            places = search.send([objective(u) for u in places.flatten().tolist()])
-        except StopIteration as end:
-            return float(end.value)
+    return search_maximum(lambda places: [objective(u) for u in places.flatten().tolist()], -20, 20, 1.0)
 
 
 def test_search_maximum_finds_a_narrow_peak_and_a_cliff() -> None:

@@ -113,11 +113,10 @@ def test_stored_runs_have_the_same_figures_when_they_are_trained_again(sweep_fol
     matched = match_for_report(plan.read_plan("small.toml"), "small.toml", (), stored)
     losses = matched.rename(stored)
     assert len(matched.plan.runs) == len(stored)
-    for batch in trainer.batch_runs(matched.plan.runs, 1):
-        for run, result in zip(batch, trainer.train([run.config for run in batch]), strict=True):
-            assert result is not None
-            (loss,) = (value for round, name, value in result[0] if (round, name) == (4, "loss"))
-            assert loss == pytest.approx(losses[run.id], rel=1e-3)
+    for run in matched.plan.runs:
+        metrics, _, _ = trainer.train(run.config.as_dict())
+        (loss,) = (value for round, name, value in metrics if (round, name) == (4, "loss"))
+        assert loss == pytest.approx(losses[run.id], rel=1e-3)
 
 
 def load_first_defaults() -> dict[str, dict[str, dict[str, Any]]]:
