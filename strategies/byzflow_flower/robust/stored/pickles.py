@@ -77,6 +77,7 @@ def pack_run(run: RobustRun) -> Plain:
         "checkpoint": run.checkpoint,
         "grace": run.grace and run.grace.seconds,
         "hung_timeouts": run.stragglers.hung_timeouts,
+        "contributions": receiver.contributions,
     }
     state = {key: part.state_dict() for key, part in _get_parts(run).items()}
     if hasattr(host.model, "sent"):
