@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -63,10 +64,18 @@ def log_long_wait(message: str) -> Iterator[None]:
         timer.cancel()
 
 
-async def wait_ignoring_errors(future: asyncio.Future[Any]) -> None:
-    """Wait until a future has ended, for a caller that was cancelled. Its error is ignored, and not logged."""
-    future.add_done_callback(lambda done: done.cancelled() or done.exception())
-    await asyncio.wait([future])
+def wait_ignoring_errors(future: asyncio.Future[Any]) -> asyncio.Future[None]:
+    """Return a future that ends with this one, and whose cancellation leaves it alone. An error is not logged."""
+    ended = asyncio.get_running_loop().create_future()  # `asyncio.wait` costs as much as an empty call in a thread
+    future.add_done_callback(partial(_report_end, ended))
+    return ended
+
+
+def _report_end(ended: asyncio.Future[None], future: asyncio.Future[Any]) -> None:
+    if not future.cancelled():
+        future.exception()  # marks it as retrieved
+    if not ended.done():
+        ended.set_result(None)
 
 
 async def await_shielded(work: Awaitable[Result]) -> Result:

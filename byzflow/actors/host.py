@@ -7,7 +7,7 @@ import inspect
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from contextvars import ContextVar, copy_context
 from functools import cached_property, partial
 from itertools import count
@@ -68,15 +68,14 @@ class Host:
         self._enter()
         bound = partial(fn, *args, **(kwargs or {}))
         if inspect.iscoroutinefunction(fn):
-            yield await await_with_plain_errors(bound())
-            return
-        async with AsyncExitStack() as stack:
-            await stack.enter_async_context(self._thread_lock)
-            result = await self._run_in_thread(bound)
-            if inspect.isawaitable(result):
-                await stack.aclose()  # others continue while it waits
-                result = await await_with_plain_errors(result)
-            yield result
+            result = bound()
+        else:
+            async with self._thread_lock:
+                result = await self._run_in_thread(bound)
+                if not inspect.isawaitable(result):
+                    yield result
+                    return
+        yield await await_with_plain_errors(result)  # others continue while it waits
 
     def _enter(self) -> None:
         _CURRENT_HOST.set(self)

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Self, TypeVar
+from weakref import WeakSet
 
 from byzflow.actors import calls
 from byzflow.actors.backend import Backend
@@ -32,11 +33,11 @@ class ThreadBackend(Backend):
 
     def __init__(self) -> None:
         self._host: Host | None = None
-        self._closed: asyncio.Future[None] | None = None
+        self._waits: WeakSet[asyncio.Future[None]] = WeakSet()  # of the callers
 
     async def start(self, name: str, route: Route | None = None) -> None:
         """Start the worker. Its thread starts with the first plain function."""
-        self._host, self._closed = Host(name, route, self.around), asyncio.get_running_loop().create_future()
+        self._host = Host(name, route, self.around)
 
     async def call(self, fn: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> Any:
         """Return fn(*args, **kwargs). Arguments and result are not copied."""
@@ -62,9 +63,11 @@ class ThreadBackend(Backend):
     async def close(self) -> None:
         """Cancel waiting calls. A running plain function continues until it returns."""
         host, self._host = self._host, None
-        if host is not None and self._closed is not None:
+        if host is not None:
             host.close()
-            self._closed.set_result(None)
+        for wait in self._waits:
+            if not wait.done():
+                wait.set_result(None)
 
     def _get_host(self) -> Host:
         if self._host is None:
@@ -80,16 +83,13 @@ class ThreadBackend(Backend):
         `on_late` is called with a result that comes just when the caller is cancelled.
         """
         host = self._get_host()
-        assert self._closed is not None
         task = asyncio.create_task(work(host))
-        futures: tuple[asyncio.Future[Any], ...] = (task, self._closed)
-        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # marks the exception as retrieved
         try:
-            await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+            await self._watch_task(task)
         except asyncio.CancelledError:
             task.cancel()
             with calls.log_long_wait(calls.THREAD_STILL_RUNS), suppress(asyncio.CancelledError):
-                await asyncio.wait(futures, timeout=calls.CANCEL_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait([self._watch_task(task)], timeout=0 if self._host is None else calls.CANCEL_WAIT_S)
             if on_late is not None and task.done() and not task.cancelled() and task.exception() is None:
                 on_late(task.result())
             if not task.done():
@@ -99,3 +99,9 @@ class ThreadBackend(Backend):
             task.cancel()
             raise WorkerDied(f"worker {host.name!r} was closed before it answered")
         return task.result()
+
+    def _watch_task(self, task: asyncio.Task[Any]) -> asyncio.Future[None]:
+        """Return a future that ends with the task, or when the worker is closed."""
+        wait = calls.wait_ignoring_errors(task)
+        self._waits.add(wait)
+        return wait

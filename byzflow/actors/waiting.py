@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Collection
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from heapq import heappop, heappush
 from itertools import count
 from typing import Any, NamedTuple
@@ -127,7 +127,7 @@ class _ThreadQueue:
             loop.call_soon_threadsafe(self._admit_next, ticket)
             return call()
 
-        thread_call = asyncio.ensure_future(asyncio.to_thread(run))
+        thread_call = loop.run_in_executor(None, copy_context().run, run)
         thread_call.add_done_callback(lambda _: self._admit_next(ticket))  # it may end before it has begun
         return thread_call
 
