@@ -13,7 +13,8 @@ import os
 import statistics
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -93,10 +94,12 @@ def time_buffers(rounds: int, steps: int) -> Times:
     return {name: seconds[WARMUP_STEPS:] for name, seconds in times.items()}
 
 
-def time_fit(callbacks: list[Callback], steps: int) -> list[float]:
+def time_fit(
+    module: LightningModule, draw_sample: Callable[[], Tensor], callbacks: Sequence[Callback], steps: int
+) -> list[float]:
     """Return the seconds of a Trainer's steps."""
     clock, count = StepClock(), WARMUP_STEPS + steps + 1
-    tokens: Any = torch.randint(VOCABULARY, (count * SEQUENCES, CONTEXT + 1))
+    samples: Any = [draw_sample() for _ in range(count * SEQUENCES)]
     Trainer(
         accelerator="cpu",
         devices=dist.get_world_size(),
@@ -108,17 +111,18 @@ def time_fit(callbacks: list[Callback], steps: int) -> list[float]:
         enable_progress_bar=False,
         enable_model_summary=False,
         use_distributed_sampler=False,
-    ).fit(Transformer(), DataLoader(tokens, SEQUENCES))
+    ).fit(module, DataLoader(samples, SEQUENCES))
     return [clock.starts[k + 1] - clock.starts[k] for k in range(WARMUP_STEPS, count - 1)]
 
 
 def time_transformer(rounds: int, steps: int) -> Times:
     """Return the seconds of a Trainer's steps, from short runs that take turns."""
     times: Times = {name: [] for name in ("plain", *AGGREGATORS)}
+    draw_tokens = partial(torch.randint, VOCABULARY, (CONTEXT + 1,))
     for _ in range(rounds):
-        times["plain"] += time_fit([], steps)
+        times["plain"] += time_fit(Transformer(), draw_tokens, [], steps)
         for name in AGGREGATORS:
-            times[name] += time_fit([RobustDDP(name, f=1)], steps)
+            times[name] += time_fit(Transformer(), draw_tokens, [RobustDDP(name, f=1)], steps)
     return times
 
 
