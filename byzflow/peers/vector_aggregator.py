@@ -231,11 +231,15 @@ def _select_matching_vectors(
         dtype, device = kinds.most_common(1)[0][0]
     else:
         length, dtype, device = reference.numel(), reference.dtype, reference.device
+    kept = {}
     for node, value in vectors.items():
-        if len(value) != length:
+        if value.numel() != length:
             rejected[node] = f"{len(value)} numbers, not {length} numbers"
-    kept = {node: value for node, value in vectors.items() if node not in rejected}
-    return {node: value.to(dtype).to(device) for node, value in kept.items()} if converts else kept, rejected
+        elif converts and (value.dtype != dtype or value.device != device):
+            kept[node] = value.to(dtype).to(device)
+        else:
+            kept[node] = value
+    return kept, rejected
 
 
 def adapt_to_no_own_row(operator: Operator, f: int) -> Operator:

@@ -15,8 +15,8 @@ pytestmark = pytest.mark.medium  # they parse the whole source
 # From the bottom. Names joined by "+" are one layer. All that a line does not name lies above it, without a circle.
 LAYER_ORDERS = {
     "byzflow": "errors layout common records verdicts rows ranks parameters bounds gram+operators+engine "
-    "hookspecs registry aggregation checkpoints passes poisoning api transport ledger learning topology actors "
-    "server peers graph federation config experiments benchmark places testing cli __main__",
+    "hookspecs registry aggregation checkpoints contributions passes poisoning api transport ledger learning "
+    "topology actors server peers graph federation config experiments benchmark places testing cli __main__",
     "byzflow.federation": "site_metrics attack_inputs nodes poisoning_node rounds round_report clusters "
     "programs runtime",
     "byzflow_flower": "internals arrays audit robust mods grids digits",
