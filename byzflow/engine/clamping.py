@@ -89,8 +89,9 @@ def measure_rows(rows: AnyRows) -> RowMeasures:
     else:
         powers = _sum_powers(rows)  # first, so that the host waits for a device only once
         inner, bad = compute_inner_products(rows, [])
-    powers = powers.cpu().masked_fill(bad[:, None], 0).clamp(max=MAX_POWER_SUM)
-    return RowMeasures(*rows.layout.everywhere(inner, powers, bad))
+    limited = np.minimum(powers.numpy(force=True), MAX_POWER_SUM)
+    limited[bad.numpy()] = 0
+    return RowMeasures(*rows.layout.everywhere(inner, torch.from_numpy(limited), bad))
 
 
 @create_on_cpu

@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -380,7 +381,7 @@ def _proves_rows_finite(mixer: RowsChainMixer, answers: list[Flat]) -> bool:
     uses_all_rows = bool(mixer.mixing[:, : mixer.parts[0].n].any(0).all())
     if not uses_all_rows:
         return False
-    return all(bool(leaf.sum().isfinite()) for answer in answers for leaf in answer)
+    return all(math.isfinite(leaf.sum().item()) for answer in answers for leaf in answer)
 
 
 def _prepare_call(
@@ -399,8 +400,8 @@ def _prepare_call(
         norms_only = pivoted or needs_norms_at_most(operator)
     sketches = None
     if skip_gram:  # NaN, so that no rule can mistake it for a measurement
-        inner = torch.full((rows.n + 1,) * 2, torch.nan, dtype=torch.float64)
-        bad = torch.zeros(rows.n, dtype=torch.bool)
+        inner = torch.from_numpy(np.full((rows.n + 1, rows.n + 1), np.nan))
+        bad = torch.from_numpy(np.zeros(rows.n, np.bool_))
     else:
         sketch = Sketch(rows) if reads_sketch(first) else None  # it reaches the host during the wait for the Gram
         local_sums = compute_gram_diagonal(rows) if norms_only else compute_inner_products(rows, list(vectors.values()))
@@ -412,8 +413,7 @@ def _prepare_call(
     counts = {name: vector.n for name, vector in vectors.items()}
     gram = Gram(inner, rows.n, counts, norms_only=norms_only, source=source)
     for name in vectors:
-        points = list(gram.points(name))
-        if not bool(torch.isfinite(inner[points, points]).all()):
+        if not np.isfinite(inner.numpy().diagonal()[gram.points(name)]).all():
             raise ExtraError(f"{name} holds NaN or Inf")
     call = _apply_nonfinite_policy(operator, rows, bad, nonfinite, extras)
     if len(call.indices) < rows.n:  # remove the rejected rows, and their memories, from the Gram

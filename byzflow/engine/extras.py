@@ -53,16 +53,16 @@ class RowEntries:
 
     def select(self, value: Any, rows: Sequence[int], n: int) -> Any:
         """Return the argument for these rows of n, as the operator takes it. Raises ExtraError if it is invalid."""
-        return self.to_tensor(value, n)[list(rows)]
+        return torch.from_numpy(self.to_tensor(value, n).numpy(force=True)[list(rows)])
 
     def select_with_votes(self, value: Any, rows: Sequence[int], n: int, votes: int, repeat_first: bool) -> Any:
         """Return the argument for these rows of n, with `votes` votes for no change behind them.
 
         With `repeat_first` each vote repeats the first row, and its entry. Otherwise its entry is 0.
         """
-        entries = self.to_tensor(value, n)
-        vote = entries[:1] if repeat_first else torch.zeros_like(entries[:1])
-        return torch.cat([entries[list(rows)], vote.expand(votes)])
+        entries = self.to_tensor(value, n).numpy(force=True)
+        vote = entries[:1] if repeat_first else np.zeros(1, entries.dtype)
+        return torch.from_numpy(np.concatenate([entries[list(rows)], vote.repeat(votes)]))
 
     def to_per_row(self, value: Any, n: int) -> PerRow:
         """Return one entry for each of n rows, from a result of `remember`."""
@@ -74,17 +74,18 @@ class ClaimedWeights(RowEntries):
 
     def select(self, value: Any, rows: Sequence[int], n: int) -> Tensor:
         """Return the weights of these rows. Raises ExtraError unless all are finite and >= 0, and one is above 0."""
-        weights = self.to_tensor(value, n)[list(rows)]
-        if not bool(torch.isfinite(weights).all()) or bool((weights < 0).any()):
+        weights = self.to_tensor(value, n).numpy(force=True)[list(rows)]
+        if not np.isfinite(weights).all() or (weights < 0).any():
             raise ExtraError(f"{self.name} must be finite and >= 0: they are claims of the senders, check and cap them")
-        if not bool(weights.sum() > 0):
+        if not weights.any():
             raise ExtraError(f"{self.name} are 0 for every row that is left")
-        return weights
+        return torch.from_numpy(weights)
 
     def select_with_votes(self, value: Any, rows: Sequence[int], n: int, votes: int, repeat_first: bool) -> Tensor:
         """Return the weights. A vote for no change has the median of them."""
-        weights = self.to_tensor(value, n)[list(rows)]
-        return torch.cat([weights, torch.full((votes,), float(np.median(weights)), dtype=torch.float64)])
+        weights = self.to_tensor(value, n).numpy(force=True)[list(rows)]
+        vote = np.median(weights) if votes else 0.0
+        return torch.from_numpy(np.append(weights, np.full(votes, vote)))
 
 
 class MixingWeights(RowEntries):
@@ -96,16 +97,17 @@ class MixingWeights(RowEntries):
     def to_tensor(self, value: Any, *shape: int) -> Tensor:
         """Return the weights. Raises ExtraError for another sum."""
         weights = super().to_tensor(value, *shape).double()
-        total = weights.sum(-1)
+        total = weights.sum(-1, keepdim=True).numpy(force=True)
         invalid = total[~((total > 0) & (total <= 1 + 1e-6))]
-        if len(invalid):
+        if invalid.size:
             rule = "must be finite and sum to 1 at most, the own row's among them"
             raise ExtraError(f"{self.name} {rule}; they sum to {float(invalid[0]):g}")
         return weights
 
     def select_with_votes(self, value: Any, rows: Sequence[int], n: int, votes: int, repeat_first: bool) -> Tensor:
         """Return the weights. A missing neighbour's weight goes to the own row, so its vote has none."""
-        return torch.cat([super().to_tensor(value, n)[list(rows)], torch.zeros(votes, dtype=torch.float64)])
+        weights = super().to_tensor(value, n).numpy(force=True)[list(rows)]
+        return torch.from_numpy(np.append(weights, np.zeros(votes)))
 
 
 class RowNumbers(RowEntries):

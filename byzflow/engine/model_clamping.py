@@ -123,7 +123,7 @@ def _compute_norm_factors(squares: Floats, row_squares: Floats, own: int, f: int
 def _measure_squares(rows: Rows) -> Floats:
     """Return the squared norms, (n,). A row with NaN or Inf has 0, so that it raises no limit."""
     diagonal, _ = rows.layout.everywhere(*compute_gram_diagonal(rows))
-    return diagonal.diagonal()[:-1].numpy()
+    return diagonal.numpy().diagonal()[:-1]
 
 
 def list_addresses(stack: Tensor) -> np.ndarray:

@@ -175,8 +175,10 @@ class Operator:
 
     def starting_from(self, row: int) -> Self:
         """Return the operator that starts from this row. An operator that starts from no row stays as it is."""
+        if not self.starts_from_own or getattr(self, "reference_index", None) == row:
+            return self
         changes: dict[str, Any] = {"reference_index": row}
-        return replace(self, **changes) if self.starts_from_own else self
+        return replace(self, **changes)
 
     @property
     def vector_names(self) -> frozenset[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cmath
 import math
 from collections.abc import Sequence
 from typing import Any, TypeVar
@@ -23,7 +24,7 @@ def is_finite(values: Tensor | NDArray[Any]) -> bool:
     if isinstance(values, Tensor):
         if values.dtype == torch.float16 and values.is_cpu and values.layout == torch.strided and values.numel():
             return all(map(math.isfinite, values.detach().aminmax()))  # its sum overflows at 65,504
-        return bool(values.sum().isfinite()) or bool(values.isfinite().all())
+        return cmath.isfinite(values.sum().item()) or bool(values.isfinite().all())
     if values.dtype == np.float16:  # numpy converts such numbers one by one, and compares integers much faster
         positive, negative = values.view(np.int16).max(initial=0), values.view(np.uint16).max(initial=0)
         return bool(positive < FLOAT16_INF_BITS and negative < FLOAT16_MINUS_INF_BITS)
