@@ -92,7 +92,9 @@ class _SenderView:
         if not declaration.is_by_sender:
             return state.get(name, declaration.default)
         entry = state.get(name, {}).get(node)
-        vector = np.array([declaration.default]) if entry is None else entry.numpy(force=True)
+        if entry is None:
+            return np.array([declaration.default]) if declaration.is_vector else declaration.default
+        vector = entry.numpy(force=True)
         return vector if declaration.is_vector else float(vector[0])
 
 

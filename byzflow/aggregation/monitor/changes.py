@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from functools import cache
 from statistics import median
 from typing import Any, NamedTuple
@@ -65,29 +64,9 @@ CONCENTRATION = Level("concentration", MIN_CONCENTRATION_JUMP, math.sqrt(MIN_CON
 LOSS = Level("loss", MIN_UNUSUAL_RATIO, MIN_UNUSUAL_RATIO, min_rounds=1, min_usual_ratio=1.0)
 
 
-@dataclass
-class Track:
-    """A sender's history in one `Level`. A jump leaves the other fields as they were before it."""
-
-    has_jump: bool = False
-    rounds: int = 0
-    last: float = 0.0
-    usual_log: float = 0.0
-    variance: float = 0.0
-
-    @classmethod
-    def load(cls, state: Mapping[str, Any], level: Level) -> Track:
-        has_jump, rounds, last, usual_log, variance = _name_stored_keys(level.name)
-        read = state.get
-        return cls(read(has_jump, 0), read(rounds, 0), read(last, 0), read(usual_log, 0), read(variance, 0))
-
-    def save(self, state: SenderState, level: Level) -> None:
-        state.update(zip(_name_stored_keys(level.name), vars(self).values(), strict=True))
-
-
 @cache
 def _name_stored_keys(name: str) -> tuple[str, str, str, str, str]:
-    """Return the key in checkpoints for each field of a `Track`."""
+    """Return the keys of a sender's history in one `Level`. A jump leaves the other four as they were before it."""
     return f"has {name} jump", f"{name} rounds", f"last {name}", f"usual log {name}", f"{name} variance"
 
 
@@ -125,7 +104,7 @@ def track_checksums(states: Sequence[SenderState], checksums: Sequence[int], nor
     for state, checksum, norm, is_repeat in zip(states, checksums, norms, repeats, strict=True):
         if not (is_repeat and is_minority):
             state["is stale"] = False
-        elif not math.isclose(norm, Track.load(state, NORM).last, rel_tol=MIN_MODEL_CHANGE):
+        elif not math.isclose(norm, state.get("last norm", 0), rel_tol=MIN_MODEL_CHANGE):
             state["is stale"] = True
         state["checksum"] = checksum
 
@@ -137,12 +116,13 @@ def find_repeats(states: Sequence[SenderState], models: Sequence[Floats], rows: 
     """
     stride = (rows.shape[1] // MODEL_COORDINATES) | 1
     repeats = []
-    for state, model, row in zip(states, models, rows, strict=True):
-        part = model[::stride].tolist()
-        is_known = len(state.get("model", ())) == len(part)
-        repeats.append(is_known and math.dist(state["model"], part) < MAX_REPEAT_CHANGE * math.hypot(*row[::stride]))
-        if not repeats[-1]:  # so small changes add up
-            state["model"] = np.array(part)
+    for state, model, row in zip(states, models, rows[:, ::stride].tolist(), strict=True):
+        part = model[::stride]
+        known = state["model"].tolist() if "model" in state else ()
+        is_repeat = len(known) == len(part) and math.dist(known, part.tolist()) < MAX_REPEAT_CHANGE * math.hypot(*row)
+        repeats.append(is_repeat)
+        if not is_repeat:  # so small changes add up
+            state["model"] = part.astype(np.float64)
     if 2 * sum(repeats) <= len(repeats):
         return [False] * len(repeats)
     table = np.array(models, np.float64)
@@ -161,18 +141,23 @@ def track_loss(state: SenderState, loss: float, ratio: float, first_loss: float)
 
 def track_level(state: SenderState, level: Level, value: float, ratio: float) -> None:
     """Update whether a measure of a sender has jumped. `ratio` is its `value` relative to the others'."""
-    track = Track.load(state, level)
+    jump_key, rounds_key, last_key, usual_key, variance_key = _name_stored_keys(level.name)
+    rounds = state.get(rounds_key, 0)
+    variance = state.get(variance_key, 0)
     log_ratio = math.log(max(ratio, TINY))
-    usual = track.usual_log if track.rounds else log_ratio
+    usual = state.get(usual_key, 0) if rounds else log_ratio
     growth = log_ratio - max(usual, math.log(level.min_usual_ratio))
-    if track.has_jump:
-        track.has_jump = growth > math.log(level.min_jump) / 2
-    elif track.rounds >= level.min_rounds and value > level.min_rise * track.last:
-        track.has_jump = growth > max(math.log(level.min_jump), MIN_DEVIATIONS * math.sqrt(track.variance))
-    if not track.has_jump:
-        variance = add_to_mean(track.variance, (log_ratio - usual) ** 2)
-        track = Track(False, track.rounds + 1, value, add_to_mean(usual, log_ratio), variance)
-    track.save(state, level)
+    has_jump = False
+    if state.get(jump_key):
+        has_jump = growth > math.log(level.min_jump) / 2
+    elif rounds >= level.min_rounds and value > level.min_rise * state.get(last_key, 0):
+        has_jump = growth > max(math.log(level.min_jump), MIN_DEVIATIONS * math.sqrt(variance))
+    state[jump_key] = has_jump
+    if not has_jump:
+        state[rounds_key] = rounds + 1
+        state[last_key] = value
+        state[usual_key] = add_to_mean(usual, log_ratio)
+        state[variance_key] = add_to_mean(variance, (log_ratio - usual) ** 2)
 
 
 def track_directions(states: Sequence[SenderState], rows: Floats) -> None:
@@ -180,7 +165,8 @@ def track_directions(states: Sequence[SenderState], rows: Floats) -> None:
     units = reduce_to_units(rows)
     cosines = []
     for state, unit in zip(states, units, strict=True):
-        state.setdefault("direction", np.zeros_like(unit))
+        if "direction" not in state:
+            state["direction"] = np.zeros_like(unit)
         cosines.append(_compute_cosine(unit, state["direction"]))
     drops = [state.get("usual cosine", cosine) - cosine for state, cosine in zip(states, cosines, strict=True)]
     common_drop = max(median(drops), 0.0)
@@ -214,14 +200,16 @@ def reduce_to_units(rows: Floats) -> Floats:
 
 def _measure_overlaps(units: Floats) -> list[float]:
     """Return the mean absolute cosine of each vector with a few others."""
-    shifts = range(1, min(len(units), MAX_PARTNERS + 1))
-    cosines = [np.einsum("ij,ij->i", units, np.roll(units, shift, 0)) for shift in shifts]
+    n = len(units)
+    partners = min(n - 1, MAX_PARTNERS)
+    cycle = np.concatenate([units[n - partners :], units])
+    cosines = [np.einsum("ij,ij->i", units, cycle[start : start + n]) for start in reversed(range(partners))]
     overlaps: list[float] = np.abs(cosines).mean(0).tolist()
     return overlaps
 
 
 def _compute_cosine(unit: Floats, direction: Floats) -> float:
-    return float(unit @ direction) / max(math.sqrt(direction @ direction), TINY)
+    return float(unit.dot(direction)) / max(math.sqrt(direction.dot(direction)), TINY)
 
 
 def _is_abrupt(state: SenderState, cosine: float, common_drop: float) -> bool:

@@ -30,7 +30,7 @@ def sample_updates(models: Sequence[Model], origin: Model = (), layers: Sequence
     """
     sizes = [math.prod(array.shape) for array in models[0]]
     sample, sent = _sample_arrays(models, origin, dict(enumerate(sizes)))
-    if sample.shape[1] == sum(sizes) or np.count_nonzero(sample) > MIN_CHANGED_SHARE * sample.size:
+    if sample.shape[1] == sum(sizes) or np.count_nonzero(sample != 0) > MIN_CHANGED_SHARE * sample.size:
         return sample, sent
     if sum(layers) == sum(sizes):
         sizes = list(layers)
@@ -74,7 +74,7 @@ def _sample_arrays(models: Sequence[Model], origin: Model, sizes: Mapping[int, i
     for indices in group_arrays({index: rows[0][index] for index in sizes}):
         parts.append(_pick_values([join_group(row, indices) for row in rows], slice(offset, None, step)))
         offset = (offset - sum(map(sizes.__getitem__, indices))) % step
-    values = torch.cat(parts, 1)
+    values = torch.cat(parts, 1) if len(parts) > 1 else parts[0]
     table = values.to(torch.promote_types(values.dtype, torch.float32)).numpy(force=True)
     if not origin:
         return table, []

@@ -109,6 +109,8 @@ def _are_zero(updates: Observation) -> bool:
 
 def _is_sparse(sample: NDArray[Any]) -> bool:
     is_changed = sample != 0
+    if is_changed.all():
+        return False
     counts = np.count_nonzero(is_changed, axis=1)
     usual_count = np.median(counts)
     if sample.shape[1] < MIN_COORDINATES or usual_count >= MAX_DENSITY * sample.shape[1]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from logging import INFO, WARNING
 from typing import Literal
 
@@ -70,12 +71,12 @@ class Tolerance:
         aggregator = replace_auto(self.aggregator, self.policy, self.count_malicious(1))
         return f"{aggregator}, f for {self.fraction:.0%} malicious nodes"
 
-    @property
+    @cached_property
     def tolerates_minority(self) -> bool:
         """Whether no f is given, and each round has the largest one for the clients that it asks."""
         return self.f is None and not self.has_validators and can_omit_f(self.aggregator, self.has_validation)
 
-    @property
+    @cached_property
     def tolerates_fifth(self) -> bool:
         """Whether no f is given, and each round has that of a fifth of the members."""
         if self.f is not None or self.tolerates_minority:

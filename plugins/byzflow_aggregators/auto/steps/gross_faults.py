@@ -105,17 +105,20 @@ def find_gross_faults(arrays: ArrayPasses, f: int, facts: RoundFacts, state: Gro
     allowances = facts.examples.clip(usual_examples, max_work * usual_examples) / usual_examples
     allowances[facts.is_trusted] = np.inf
     work = (lengths / median).clip(1, allowances)
+    gaps = lengths / median / work
+    gap = _find_top(gaps, f)
+    may_be_copy = (lengths > MAX_NORM_RATIO * median) & ~facts.is_trusted
+    has_far_statistics = facts.statistics / allowances > MAX_STATISTICS_GAP * _find_top(facts.statistics, minority)
+    if gap <= MAX_NORM_RATIO and median <= state.peak_median and (may_be_copy | has_far_statistics).sum() <= f:
+        state.usual_norm = max(state.usual_norm, gap * median)  # a usual round: no sample could change the outcome
+        return None
+
     scales, limits = compute_array_limits(ArrayNorms(*(values / work for values in arrays.norms)), f)
     values, indices = pick_sample(arrays, limits, np.random.default_rng(facts.sample_seed or 0))
-
-    is_copy = _find_copies(values, (lengths > MAX_NORM_RATIO * median) & ~facts.is_trusted)
-    has_far_statistics = facts.statistics / allowances > MAX_STATISTICS_GAP * _find_top(facts.statistics, minority)
-    is_gross: Mask = is_copy | has_far_statistics
+    is_gross: Mask = _find_copies(values, may_be_copy) | has_far_statistics
     if f < is_gross.sum() <= minority:
         return is_gross
 
-    gaps = lengths / median / work
-    gap = _find_top(gaps, f)
     is_long: Mask = gaps > math.sqrt(gap)  # nearer to the (f + 1)-th largest norm than to the median
     holds_most_data = facts.are_examples_declared and facts.examples[is_long].sum() > facts.examples[~is_long].sum()
     if holds_most_data and MAX_NORM_RATIO < gap <= MAX_NORM_GAP:

@@ -78,7 +78,8 @@ def pick_sample(arrays: ArrayPasses, limits: Floats, generator: np.random.Genera
 
 def clip_sample(sample: Floats, indices: Indices, scales: Floats, limits: Floats) -> Floats:
     """Clip k coordinates of each update in place, (n, k), and return them. `indices` are their arrays."""
-    sample *= scales.T.take(indices, 1)  # an index would return columns first, which is slower here
+    if (scales != 1).any():
+        sample *= scales.T.take(indices, 1)  # an index would return columns first, which is slower here
     limits = limits.T.take(indices, 1)
     return sample.clip(-limits, limits, out=sample)
 

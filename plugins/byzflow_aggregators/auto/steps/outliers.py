@@ -29,7 +29,9 @@ def damp_outliers(updates: Updates, directions: Directions) -> Floats:
     unit = float(find_reference(lengths, f, is_trusted)[0])
     if not f or unit < math.sqrt(TINY):
         return np.ones(len(sample))
-    means = sample[is_majority].sum(0) - sample * is_majority[:, None]  # each without the sender itself
+    total = sample[is_majority].sum(0)
+    means = sample * is_majority[:, None]
+    np.subtract(total, means, out=means)  # each without the sender itself
     means /= (is_majority.sum() - is_majority)[:, None]
     oppositions = -np.einsum("ij,ij->i", sample, means) / np.maximum(compute_norms(means), 1e-6 * unit)
     means -= sample

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from statistics import median
+
 import numpy as np
 from numpy.linalg import norm
 
@@ -35,7 +37,7 @@ def update_stretch_limit(updates: Updates, drift_sample: Floats, weights: Floats
         return
     rows = np.vstack([step, drift_sample[updates.is_reply]])
     cosines = rows @ last_step / np.maximum(norm(rows, axis=1) * norm(last_step), TINY)
-    median_cosine = float(np.median(cosines[1:]))
+    median_cosine = median(cosines[1:].tolist())
     # With server momentum, a limit that recovers after each reversal feeds the next one.
     reversal = max(-median_cosine, 0) ** REVERSAL_POWER
     state.max_stretch = max((state.max_stretch or MAX_UNVALIDATED_STRETCH) * (1 - reversal), 1.0)
@@ -61,5 +63,5 @@ def stretch_without_loss(updates: Updates, clipping: Clipping, factors: Floats, 
 def _compute_justified_stretch(examples: Floats, is_reply: Mask) -> float:
     """Return the most that unequal counts and missing replies explain. More would restore an attacker's boost."""
     counts = examples[is_reply]
-    inequality = float(counts.max()) / max(float(np.median(counts)), TINY)
+    inequality = float(counts.max()) / max(median(counts.tolist()), TINY)
     return inequality / float(is_reply.mean())
