@@ -6,12 +6,15 @@ import math
 import re
 import statistics
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from itertools import groupby, islice
+from operator import itemgetter
+from typing import Any, NamedTuple
 
 from byzflow.common.metric_names import drop_recalls, hides_rare_classes
 from byzflow.common.text.name_lists import join_names
+from byzflow.errors import sanitize_line
 from byzflow.verdicts.rounds import MAX_NAMES, Round
 from byzflow.verdicts.training import MIN_SITE_SAMPLES
 
@@ -39,6 +42,12 @@ MIN_COMPARED_VALUES = 3
 # In median distances from the median. For normal values, that is four standard deviations.
 MIN_FAR_DEVIATIONS = 6.0
 MIN_FAR_EVALUATIONS = 3
+MAX_TABLE_SITES = 40
+SCORE_COLUMNS = ("first", "lowest", "highest", "last")
+SCORES_CAPTION = (
+    f"Self-reported scores of the model at up to {MAX_TABLE_SITES} sites, with the round in brackets. "
+    "The best score is the highest for a metric such as Dice, and the lowest for a loss."
+)
 Reports = Mapping[str, Mapping[str, float]]
 """The metrics of each participant, by its name."""
 
@@ -115,28 +124,41 @@ class ScoreGaps:
             deviation = statistics.median_low(abs(value - median) for value in values.values())
             for name, value in values.items():
                 _, _, evaluations = self.gaps.pop((name, metric), (0, 0, 0))
-                # A site tests on the same samples in each round, so their chance does not average out.
-                chance = MIN_STANDARD_ERRORS * abs(median) / math.sqrt(max(1, reports[name].get("samples", math.inf)))
-                if is_notable(value, median) and abs(value - median) > max(MIN_FAR_DEVIATIONS * deviation, chance):
+                if _is_far(value, median, deviation, reports[name]):
                     self.gaps[name, metric] = value, median, evaluations + 1
-        texts = self._describe_participants(MIN_FAR_EVALUATIONS)
+        texts = self._describe_participants() if self.num_evaluations >= MIN_FAR_EVALUATIONS else {}
         new = [name for name in texts if name not in self.announced]
         if not new or len(self.announced) >= MAX_NAMES:  # among thousands of clients, some are always far
             return ""
         self.announced.update(new)
         return _format_remark([texts[name] for name in new])
 
-    def describe(self, ignored: Collection[str] = ()) -> str:
-        """Return the remark for the verdict, or "". In a shorter run, a gap in each evaluation suffices."""
-        texts = self._describe_participants(min(MIN_FAR_EVALUATIONS, self.num_evaluations))
-        return _format_remark([text for name, text in texts.items() if name not in ignored])
+    def describe(self) -> str:
+        """Return the remark for the verdict, or ""."""
+        return _format_remark(list(self._describe_participants().values()))
 
-    def _describe_participants(self, min_evaluations: int) -> dict[str, str]:
+    def list_lasting(self) -> list[tuple[str, str]]:
+        """Return the participant and metric of each lasting gap. In a short run, a gap in each evaluation suffices."""
+        min_evaluations = min(MIN_FAR_EVALUATIONS, self.num_evaluations)
+        return [key for key, (_, _, evaluations) in self.gaps.items() if evaluations >= min_evaluations]
+
+    def _describe_participants(self) -> dict[str, str]:
         texts: dict[str, str] = {}
-        for (name, metric), (value, median, evaluations) in self.gaps.items():
-            if evaluations >= min_evaluations:
-                texts.setdefault(name, f"{name} reports {metric} {value:.3g} (median {median:.3g})")
+        for name, metric in self.list_lasting():
+            value, median, _ = self.gaps[name, metric]
+            texts.setdefault(name, f"{name} reports {metric} {value:.3g} (median {median:.3g})")
         return texts
+
+
+def _is_far(value: float, median: float, deviation: float, report: Mapping[str, float]) -> bool:
+    """A site tests on the same samples in each round, so their chance does not average out."""
+    samples = max(1, report.get("samples", report.get(EXAMPLES, math.inf)))
+    if samples < math.inf and 0 <= value < median <= 100 and _is_low_score(value, median, samples):
+        return True  # also where the others differ widely, as their Dice or F1 does
+    if EXAMPLES in report:  # one of Flower's examples may be a whole scan
+        samples = max(samples, MIN_SITE_SAMPLES)
+    chance = MIN_STANDARD_ERRORS * abs(median) / math.sqrt(samples)
+    return is_notable(value, median) and abs(value - median) > max(MIN_FAR_DEVIATIONS * deviation, chance)
 
 
 def _group_by_metric(reports: Reports) -> dict[str, dict[str, float]]:
@@ -192,8 +214,8 @@ def _collect_recent_evaluations(rounds: Sequence[Round]) -> dict[str, Evaluation
     return {name: last for name, last in evaluations.items() if not last.is_outdated(final)}
 
 
-def describe_metric_gaps(rounds: Sequence[Round]) -> str:
-    """Return the remark on the participants whose last evaluations lie far from the others'; or ""."""
+def find_score_gaps(rounds: Sequence[Round]) -> ScoreGaps:
+    """Return the gaps of the participants' last evaluations."""
     gaps = ScoreGaps()
     for round in rounds:
         if round.evaluations:
@@ -201,7 +223,40 @@ def describe_metric_gaps(rounds: Sequence[Round]) -> str:
         elif round.sites:  # a recall may rest on one sample, and so may the loss where a rare class is missed
             gaps.add({name: drop_recalls(own) for name, own in round.sites.items() if not hides_rare_classes(own)})
     outdated = collect_last_evaluations(rounds).keys() - _collect_recent_evaluations(rounds).keys()
-    return gaps.describe(outdated)
+    gaps.gaps = {(name, metric): gap for (name, metric), gap in gaps.gaps.items() if name not in outdated}
+    return gaps
+
+
+def list_site_scores(rounds: Sequence[Round], gaps: ScoreGaps) -> list[dict[str, Any]]:
+    """Return a row for each metric and site, as JSON. Within a metric, the sites far from the others come first.
+
+    A name does not tell whether higher is better. So a row has both extremes, of which one is the best round.
+    """
+    series = defaultdict[tuple[str, str], list[dict[str, float]]](list)
+    for round in rounds:
+        for site, metrics in (round.evaluations or round.sites).items():
+            for metric, value in drop_recalls(metrics).items():
+                if metric not in COUNT_NAMES and math.isfinite(value):
+                    series[metric, site].append({"round": round.number, "value": value})
+    far = set(gaps.list_lasting())
+    rows: list[dict[str, Any]] = []
+    for (metric, site), scores in series.items():
+        lowest = min(scores, key=itemgetter("value"))
+        highest = max(scores, key=itemgetter("value"))
+        columns = dict(zip(SCORE_COLUMNS, (scores[0], lowest, highest, scores[-1]), strict=True))
+        rows.append({"metric": metric, "site": site, **columns, "is_far": (site, metric) in far})
+    return sorted(rows, key=lambda row: (row["metric"], not row["is_far"]))
+
+
+def format_site_scores(rows: Sequence[Mapping[str, Any]]) -> list[list[str]]:
+    """Return the titles and the cells of these rows. Of each metric, only the first sites are shown."""
+    table = [["metric", "site", *SCORE_COLUMNS, "remark"]]
+    for _, group in groupby(rows, itemgetter("metric")):
+        for row in islice(group, MAX_TABLE_SITES):
+            scores = [f"{row[column]['value']:.3g} ({row[column]['round']})" for column in SCORE_COLUMNS]
+            remark = "far from the others" if row["is_far"] else ""
+            table.append([sanitize_line(row["metric"]), sanitize_line(row["site"]), *scores, remark])
+    return table
 
 
 def describe_poor_evaluations(rounds: Sequence[Round]) -> dict[str, str]:

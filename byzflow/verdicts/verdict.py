@@ -13,7 +13,7 @@ from byzflow.errors import sanitize_line
 from byzflow.records.tables import SharedTable
 from byzflow.upgrade.audits import upgrade_entry
 from byzflow.verdicts import costs, protection
-from byzflow.verdicts.evaluations import describe_metric_gaps
+from byzflow.verdicts.evaluations import find_score_gaps, list_site_scores
 from byzflow.verdicts.evidence import infer_source, is_credible
 from byzflow.verdicts.findings import UNDECIDED, join_texts, judge_participants
 from byzflow.verdicts.hosts import PEER
@@ -115,6 +115,8 @@ class Verdict:
     rarely_compared : the number of participants that took part in too few rounds to be suspect, as with sampling.
     entries : all findings on a participant in one entry, as the page shows them. The log has only its `summary`.
     checks : the course of the validation loss, or why little could be checked; or "".
+    scores : a dict for each "metric" and "site", whose "first", "lowest", "highest" and "last" have a "round" and a
+        "value". "is_far" marks a score far from the other sites'. All are self-reported.
 
     `make_verdict` returns the verdict of a run.
 
@@ -134,6 +136,7 @@ class Verdict:
     rarely_compared: int = 0
     entries: tuple[Entry, ...] = field(default=(), repr=False, compare=False)
     checks: str = field(default="", compare=False)
+    scores: Sequence[Mapping[str, Any]] = field(default=(), repr=False, compare=False)
 
     def __post_init__(self) -> None:
         """Accept findings and entries as `as_dict` gives them."""
@@ -322,8 +325,9 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     if failure:
         training["protection"] = failure
     training |= costs.describe_costs(by_node)
-    if gaps := describe_metric_gaps(rounds):
-        training["metric gaps"] = gaps
+    gaps = find_score_gaps(rounds)
+    if remark := gaps.describe():
+        training["metric gaps"] = remark
     if loss_problems:
         training["validation"] = _describe_loss_problems(loss_problems, wrong_loss, len(rounds))
     training |= describe_stragglers(by_node)
@@ -342,6 +346,7 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
         rarely_compared=_count_rarely_compared([*earlier, *rounds], named),
         entries=tuple(entries),
         checks=join_texts(" ", identical, _describe_checks(rounds, has_suspects)),
+        scores=tuple(list_site_scores(rounds, gaps)),
     )
     if verdict._may_have_shared_cause:
         return replace(verdict, advice=f"Next: {SHARED_STEP}.")
