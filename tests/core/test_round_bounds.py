@@ -357,6 +357,8 @@ def test_the_norm_limit_of_ranks_is_three_times_the_smaller_of_two_peaks():
     history = SenderHistory.from_entries([None] * 3)
     history.mean_norms[:], history.peak_ratios[:], history.peak_norms[:] = [2, 2, 9], [2, 2, 9], [5, 5, 99]
     assert history.estimate_norm_limit(1) == 12
+    history.peak_norms[:] = [3, 3, 99]
+    assert history.estimate_norm_limit(1) == 9
 
 
 @pytest.mark.parametrize(

@@ -233,3 +233,10 @@ def test_a_loop_that_bypasses_it_is_refused():
     with pytest.raises(SpecError, match=r"grace.*send_and_receive"):
         run_on_clock(Robust(PushingLoop(), grace=1), grid)
     assert vars(grid).keys().isdisjoint(["send_and_receive", "pull_messages"])
+
+
+def test_an_evaluation_waits_for_2f_plus_1_replies():
+    """With fewer, the f false scores could be half of them."""
+    strategy = Robust(FedAvg(), "auto", f=2, grace=GRACE_S)
+    run_on_clock(strategy, make_clock_grid({10: lambda step, now: 90 if step == "evaluate" else 20}), 1)
+    assert strategy.evaluate_audit[0].rejected == ()

@@ -210,3 +210,14 @@ def test_the_state_of_a_call_is_not_modified():
 def test_invalid_extras_are_refused(extras):
     with pytest.raises(ExtraError, match=next(iter(extras))):
         MonitoredMean(f=1)(draw_gradients_per_step(1)[0], **extras)
+
+
+def test_the_norms_of_an_excluded_sender_give_no_room_to_another():
+    steps = draw_gradients_per_step(60)
+    steps[:5] *= 0.1
+    steps[4, 1:3] *= 9  # so the peak allows a large ratio, but no large norm
+    steps[20:50, 0] *= 50
+    steps[-1, 3] *= 8
+    results = aggregate_steps(steps)
+    assert compute_exclusion_masks(results)[-1].tolist() == [True, False, False, False]
+    assert results[-1].weights[3] * 8 < 3.3 / 3  # at most 3 times the usual norm, among 3 senders
