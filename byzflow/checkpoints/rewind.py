@@ -56,6 +56,7 @@ def rewind_run(checkpoint: Path, rounds: int, folder: Path, suspects: SuspectHis
             earlier = read_suspect_history(saved) or SuspectHistory()
             earlier.suspects |= suspects.select_involved(rounds)
             earlier.excluded = suspects.list_exclusions()
+            earlier.outside_schema = suspects.outside_schema
             saved.setdefault(NOTES, {})[SUSPECT_HISTORY] = earlier.to_json()
     write_folder(checkpoint, saved, folder, last_kept=rounds)
 

@@ -60,7 +60,7 @@ def select_site(rounds: Sequence[Round], query: str) -> tuple[str, Sequence[Roun
         if name is not None and name in names:
             return name, rounds
     joined = join_reported_ids(rounds)
-    matches = [name for name, reported in collect_reported_ids(joined).items() if query in _list_spellings(reported)]
+    matches = [name for name, reported in collect_reported_ids(joined).items() if query in list_spellings(reported)]
     if len(matches) == 1:
         return matches[0], joined
     if matches:
@@ -82,7 +82,7 @@ def describe_other_ids(rounds: Sequence[Round], site: str) -> str:
     return sanitize_line(f"the page has only {site}; if you trust its self-reported id, {option} adds its other nodes")
 
 
-def _list_spellings(reported_id: str) -> list[str]:
+def list_spellings(reported_id: str) -> list[str]:
     key, _, value = reported_id.partition("=")
     text = value.strip("'\"")
     return [reported_id, f"{key}={text}", text]

@@ -1,12 +1,12 @@
 """The suspects of a run, each with the last round before it began to stand out, or to have any weight.
 
 A verdict computes this from its rounds. A server updates it in each round and stores it in its checkpoint, so that
-`byzflow rewind` gives the same advice without any other file.
+`byzflow rewind` gives the same advice without any other file. The server also adds its members, for `--without`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
 
@@ -26,6 +26,17 @@ class Suspect(msgspec.Struct):
     first_round: int
     clean_round: int | None
     is_cleared: bool = False
+
+
+class Member(msgspec.Struct, omit_defaults=True):
+    """A node that was connected from `first_round` to `last_round`."""
+
+    name: str
+    first_round: int
+    last_round: int
+    counted_round: int | None = None
+    """The first round that used anything of it. An update without weight counts too, since it moves the medians."""
+    reported_id: str = ""
 
 
 class _Trace(msgspec.Struct, omit_defaults=True):
@@ -59,7 +70,8 @@ class _Trace(msgspec.Struct, omit_defaults=True):
 class SuspectHistory(msgspec.Struct):
     """All keys are node ids. `excluded` is the option `exclude_nodes` of the last round.
 
-    `max_excluded` is the number of nodes that the aggregator can do without, if it is known.
+    `max_excluded` is the number of nodes that the aggregator can do without, if it is known. `members` is
+    complete if `members_since` is 1. `outside_schema` are the workers that came too late to describe their data.
     """
 
     suspects: dict[str, Suspect] = {}
@@ -68,6 +80,9 @@ class SuspectHistory(msgspec.Struct):
     first_round: int = 0
     last_round: int = 0
     traces: dict[str, _Trace] = {}
+    members: dict[str, Member] = {}
+    members_since: int = 0
+    outside_schema: list[str] = []
 
     @classmethod
     def from_rounds(cls, rounds: Iterable[Round]) -> SuspectHistory:
@@ -92,6 +107,7 @@ class SuspectHistory(msgspec.Struct):
         self.first_round = self.first_round or round.number
         self.last_round = round.number
         self.excluded = [round.get_node_id(name) for name in round.set_aside]
+        self.outside_schema = round.basis.get("outside_schema", self.outside_schema)
         suspects = round.suspects or {}
         senders = round.list_senders()
         weighted = {round.get_node_id(name) for name in senders if round.weights.get(name) != 0}
@@ -114,6 +130,19 @@ class SuspectHistory(msgspec.Struct):
         for node, suspect in self.suspects.items():
             if suspect.clean_round == round.number - 1 and round.weights and node not in weighted:
                 suspect.clean_round = round.number
+
+    def add_members(
+        self, number: int, names: Mapping[str, str], counted: Collection[str], reported_ids: Mapping[str, str]
+    ) -> None:
+        """Record the nodes of a round, and those of them whose update, buffers or validation loss it has used."""
+        self.members_since = self.members_since or number
+        for node, name in names.items():
+            member = self.members.setdefault(node, Member(name, number, number))
+            member.name = name
+            member.last_round = number
+            member.reported_id = reported_ids.get(node, member.reported_id)
+            if node in counted and member.counted_round is None:
+                member.counted_round = number
 
     def select_current(self) -> dict[str, Suspect]:
         """Return the suspects that were not cleared."""

@@ -28,7 +28,6 @@ from byzflow.peers.network.description_frames import MAX_BYTES, check_bytes, pac
 from byzflow.peers.network.messages import SERVER, NodeId
 from byzflow.peers.network.protocol import Check
 from byzflow.peers.network.tcp import Handler
-from byzflow.records.record import Basis
 from byzflow.topology.topology import Topology
 from byzflow.transport.hub import HANDSHAKE_TIMEOUT_S, MAX_BACKOFF_S
 
@@ -51,6 +50,8 @@ class Agreement(NodeProcess):
         assert deployment.pending is not None
         self._pending, self._make_process, self._options = deployment.pending, make_process, options
         self._contributors = [node for node in self.common.at(0).nodes if node in self.common.contributors]
+        if id == SERVER:  # the scales of the schema are a part of the model
+            self._contributors = [node for node in self._contributors if node not in self.common.set_aside]
         self._max_claim_bytes = MAX_CLAIM_BYTES if self.common.centre else MAX_BYTES // (2 * len(self._contributors))
         self._own = None if id == SERVER and self._pending.recover else self._pending.make_claim(id)
         if self._own is not None and id != SERVER and (size := len(self._own.to_json())) > self._max_claim_bytes:
@@ -62,7 +63,6 @@ class Agreement(NodeProcess):
             self.say(f"will send: {line}")
         self._claims: dict[NodeId, bytes] = {}
         self._reported: dict[NodeId, bytes] = {}  # the descriptions with which other nodes have begun
-        self._spoilt_scales: list[str] = []
         self.network.on_description = self._handle_description
 
     async def run(self) -> Outcome:
@@ -86,8 +86,7 @@ class Agreement(NodeProcess):
         assert description is not None
         self.say(f"the data schema is {description.digest()}")
         successor = self._make_process(self._pending.deploy(description), self.id, **self._options)
-        if self._spoilt_scales:  # a site's claim must not end the run, so the verdict names it
-            successor.basis = Basis(units=self._spoilt_scales[:MAX_NAMED_COLUMNS])
+        successor.basis = self.basis
         return successor
 
     async def _agree_on_description(self) -> Description:
@@ -140,6 +139,8 @@ class Agreement(NodeProcess):
         description = self._decide_description([*claims.values()], [*trusted_classes])
         if missing:
             self.warn(f"the description is made without the data of {missing}")
+        if outside := sorted(map(str, self.common.contributors - claims.keys())):
+            self.basis["outside_schema"] = outside
         withheld = [c.name for c in description.columns if c.reason == FEW_PEOPLE_REASON]
         if withheld:
             self.warn(f"the sites withhold the columns {join_words(withheld, 20)}: their logs name the key to set")
@@ -151,8 +152,8 @@ class Agreement(NodeProcess):
             self.warn(line)
         for odd in list_odd_units(_collect_moments(by_site, description)):
             self.warn(f"{odd.finding}: check the unit")
-            if odd.spoils_scale:
-                self._spoilt_scales.append(odd.finding)
+            if odd.spoils_scale:  # a site's claim must not end the run, so the verdict names it
+                self.basis["units"] = [*self.basis.get("units", ()), odd.finding][:MAX_NAMED_COLUMNS]
         return description
 
     def _decide_description(self, claims: list[Description], trusted_classes: list[str]) -> Description:

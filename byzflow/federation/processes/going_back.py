@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from byzflow.aggregation.monitor import suspects
-from byzflow.checkpoints.run_folder import find_free_name, make_notes
+from byzflow.checkpoints.run_folder import NOTES, find_free_name, make_notes
 from byzflow.common.files.output_files import copy_mode, replace_file
 from byzflow.common.text.name_lists import node_sort_key
 from byzflow.errors import NotWritten
@@ -28,6 +28,7 @@ class GoingBack:
         self._deployment = deployment
         self._saver = saver
         self._folder = saver.folder
+        self._names = {node: name for name, node in deployment.map_key_names_to_ids().items()}
 
     @property
     def _abandoned(self) -> tuple[int, ...]:
@@ -59,17 +60,25 @@ class GoingBack:
         if self._folder is None or not self._folder.keeps_rounds:
             return {}
         run = self._deployment.run
-        names = {node: name for name, node in self._deployment.map_key_names_to_ids().items()}
         nodes = suspects.list_suspects(
             memory.get(suspects.STATE_KEY, {}), run.contributors - run.set_aside - run.trusted
         )
-        named = [name_node(node, names.get(node)) for node in nodes or ()]
+        named = [name_node(node, self._names.get(node)) for node in nodes or ()]
         history = deepcopy(self._folder.suspects)
         if history.last_round < rounds:  # the report of this round is not complete yet
             shares = {node: weights.get(node, 0.0) for node in run.contributors} if weights else {}
-            report = RoundReport(rounds - 1, 0.0, tuple(run.contributors), weights=shares, names=names)
+            report = RoundReport(rounds - 1, 0.0, tuple(run.contributors), weights=shares, names=self._names)
             history.add_round(convert_record(replace(report, suspects=nodes, set_aside=tuple(run.set_aside))))
-        return make_notes(named, self._deployment.rounds_file, history)
+        notes = make_notes(named, self._deployment.rounds_file, history)
+        if (model_file := self._deployment.checkpoint.model) is not None:
+            notes[NOTES]["model_file"] = str(Path(model_file).absolute())
+        return notes
+
+    def record_members(self, number: int, linked: Collection[Any] = (), counted: Collection[Any] = ()) -> None:
+        """Note the workers of a round, from 1, and those whose update or buffers enter its step."""
+        if self._folder is not None and self._folder.keeps_rounds:
+            members = {str(node): name_node(node, self._names.get(node)) for node in (*linked, *counted)}
+            self._folder.suspects.add_members(number, members, set(map(str, counted)), {})
 
     def count_abandoned(self) -> int:
         """Return the number of rounds that `keep_abandoned_files` keeps."""

@@ -97,6 +97,7 @@ class Server(NodeProcess):
         """The next round, which begins with the current model."""
         if has_solver_converged(self.aggregator.state):
             self.deployment = replace(deployment, total=self.next)
+        self._going_back.record_members(self.next + 1)  # the record begins here, also if this round takes no step
         self.barrier = RoundBarrier()
         self._round, self._round_began = self.next, time.perf_counter()
         self.max_unsaved += self._going_back.count_abandoned()
@@ -406,6 +407,7 @@ class Server(NodeProcess):
         state = self.model.compute_state_after_step(-vector if self.deployment.exchange == "updates" else vector)
         state |= self._compute_next_buffers()
         rounds_done = self._round + 1
+        self._going_back.record_members(rounds_done, self.network.linked, self._find_counted_workers())
         try:
             if rounds_done == self.deployment.total or self.deployment.checkpoint.due(rounds_done):
                 await self._save_checkpoint(rounds_done, state, self.aggregator.state)
@@ -413,6 +415,14 @@ class Server(NodeProcess):
             self.model.load_state(state)
             self.next = rounds_done  # no other task runs between these two lines, so model and round always match
             self._memory = self.aggregator.state
+
+    def _find_counted_workers(self) -> set[NodeId]:
+        """Return the workers with a valid update in this round, or with buffers, which count without one."""
+        counted = {node for round, node in self._buffer_claims if round == self._round}
+        for event in self._events:
+            if event.heard is not None and event.outcome is not None:
+                counted |= event.heard.values.keys() - event.outcome.rejected.keys()
+        return counted - self._set_aside
 
     async def _save_checkpoint(
         self, rounds_done: int, state: Mapping[str, Any], aggregator_state: Mapping[str, Any]
