@@ -1,4 +1,4 @@
-"""Run one operator on many problems at once: a fleet of runs, or the neighbourhoods of a graph.
+"""Run one operator on many problems at once, such as the neighbourhoods of a graph.
 
 The operator is the same as for a single problem. A class that is `stackable` finds the weights of all problems in one
 call; the others are called for each. Column rules take the problems side by side, as more columns.
