@@ -16,6 +16,14 @@ from byzflow.federation.federation import Federation
 from byzflow.federation.round_report import Reports
 
 STEP = 0.01  # the scale of an update, beside weights of scale 1
+BIAS_NUMBERS = 10
+
+
+class LayeredNode(Shrinking):
+    """Its vector has a weight and a bias, which "auto" clips one by one."""
+
+    def describe_layers(self) -> dict[str, tuple[int, ...]]:
+        return {"weight": (len(self.x) - BIAS_NUMBERS,), "bias": (BIAS_NUMBERS,)}
 
 
 def time_server(size: Size, f: int | None = None) -> Iterator[float]:
@@ -38,7 +46,7 @@ def time_mesh(size: Size, f: int | None = None) -> list[float]:
     """Return the seconds of each round of a mesh whose nodes' steps cost next to nothing."""
 
     async def run_rounds() -> list[float]:
-        nodes = [Shrinking(size.numbers, seed) for seed in range(size.clients)]
+        nodes = [LayeredNode(size.numbers, seed) for seed in range(size.clients)]
         seconds = []
         async with Federation(nodes, "mesh", f=f, begin="own", reports=Reports(evaluate_every=0)) as federation:
             for _ in range(size.rounds):
@@ -53,8 +61,8 @@ def time_mesh(size: Size, f: int | None = None) -> list[float]:
 _SERVER = time_server, "`f=0`", partial(time_server, f=0)
 ROWS = (
     Row("`RobustServer`, few senders", *_SERVER, Size(6, 40, 12_000), Size(6, 8, 12_000), axes=()),
-    Row("`RobustServer`, many senders", *_SERVER, Size(120, 24, 12_000), Size(30, 8, 12_000)),
+    Row("`RobustServer`, many senders", *_SERVER, Size(120, 24, 12_000), Size(100, 10, 12_000)),
     Row(
-        "`Federation`, a mesh", time_mesh, "`f=0`", partial(time_mesh, f=0), Size(36, 12, 1_500), Size(5, 4, 1_500), 2.5
+        "`Federation`, a mesh", time_mesh, "`f=0`", partial(time_mesh, f=0), Size(36, 12, 1_500), Size(8, 5, 1_500), 2.5
     ),
 )

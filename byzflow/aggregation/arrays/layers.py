@@ -5,11 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
+from itertools import accumulate
 from typing import Any
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.common.arrays.flat_arrays import VectorParts
@@ -43,10 +42,10 @@ def view_as_layers(vectors: Sequence[Tensor], layers: Layers) -> Rows:
 @lru_cache(maxsize=16)
 def _make_layout(
     names: tuple[str, ...], shapes: tuple[tuple[int, ...], ...], dtype: torch.dtype, device: torch.device
-) -> tuple[Layout, NDArray[np.int64]]:
+) -> tuple[Layout, Sequence[int]]:
     """Return the layout, and the bounds of its leaves in a vector."""
     leaves = tuple(Leaf(name, shape, dtype, math.prod(shape)) for name, shape in zip(names, shapes, strict=True))
-    return Layout(leaves, device, stacked=False), np.cumsum([0, *(leaf.numel for leaf in leaves)], dtype=np.int64)
+    return Layout(leaves, device, stacked=False), tuple(accumulate((leaf.numel for leaf in leaves), initial=0))
 
 
 def split_layers(vector: Any, layers: Layers) -> Any:

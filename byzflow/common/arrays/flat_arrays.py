@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor, UntypedStorage
 
 from byzflow.common.arrays.array_groups import join_group
@@ -101,7 +100,7 @@ class FlatArrays(Sequence[Tensor]):
 class VectorParts(FlatArrays):
     """The arrays of a row that is one contiguous vector. Array k is `vector[bounds[k] : bounds[k + 1]]`."""
 
-    def __init__(self, vector: Tensor, bounds: NDArray[np.int64]) -> None:
+    def __init__(self, vector: Tensor, bounds: Sequence[int]) -> None:
         super().__init__([vector], [vector.dtype] * (len(bounds) - 1))
         self._bounds = bounds
 
@@ -117,12 +116,12 @@ class VectorParts(FlatArrays):
 
     def join(self, indices: Sequence[int]) -> Tensor:
         vector: Tensor = self._arrays[0]
-        return vector[self._bounds.item(indices[0]) : self._bounds.item(indices[-1] + 1)]
+        return vector[self._bounds[indices[0]] : self._bounds[indices[-1] + 1]]
 
     def list_addresses(self) -> list[int]:
         (first,) = super().list_addresses()
-        addresses: list[int] = (first + self._bounds[:-1] * self.dtypes[0].itemsize).tolist()
-        return addresses
+        size = self.dtypes[0].itemsize
+        return [first + size * bound for bound in self._bounds[:-1]]
 
 
 def join_leaves(source: Sequence[Tensor], indices: Sequence[int]) -> Tensor:
