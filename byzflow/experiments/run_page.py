@@ -26,7 +26,7 @@ from byzflow.experiments.verdict_page import (
 )
 from byzflow.records.record import RoundRecord
 from byzflow.records.round_audit import RoundAudit
-from byzflow.verdicts.evaluations import EXAMPLES, Evaluation, collect_last_evaluations
+from byzflow.verdicts.evaluations import SCORES_CAPTION, format_site_scores
 from byzflow.verdicts.files import RunFile
 from byzflow.verdicts.identities import join_reported_ids
 from byzflow.verdicts.rounds import Round
@@ -55,7 +55,7 @@ def render_run_page(path: str | Path) -> str:
     assert verdict is not None
     page = f"{render_head('Training report')}<p>Source: {escape(Path(path).name)}</p>"
     page += f"{render_verdict(verdict)}{render_share_map(by_site, verdict)}{render_validation_loss(by_site)}"
-    page += f"{_render_claims(by_site, verdict)}{_render_evaluations(audits)}"
+    page += f"{_render_scores(verdict)}{_render_claims(by_site, verdict)}{_render_evaluations(audits)}"
     if rounds:
         malicious = {str(node) for record in rounds for node in record.byzantine}
         page += (
@@ -66,35 +66,34 @@ def render_run_page(path: str | Path) -> str:
     return f"{page}</html>\n"
 
 
+def _render_scores(verdict: Verdict) -> str:
+    titles, *rows = format_site_scores(verdict.scores)
+    return f"<h2>Scores by site</h2><p>{escape(SCORES_CAPTION)}</p>{_render_texts(titles, rows)}" if rows else ""
+
+
+def _render_texts(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    heads = "".join(f"<th>{title}</th>" for title in titles)
+    body = ""
+    for name, *texts in rows:
+        cells = "".join(f"<td>{escape(text)}</td>" for text in texts)
+        body += f"<tr><th>{escape(name)}</th>{cells}</tr>"
+    return f'<div class="maps"><div><table><thead><tr>{heads}</tr></thead><tbody>{body}</tbody></table></div></div>'
+
+
 def _render_claims(rounds: Sequence[Round], verdict: Verdict) -> str:
-    """Return the latest share, loss, size and evaluation of Flower's clients. Those of the verdict come first."""
+    """Return the latest share, loss and size of Flower's clients. Those of the verdict come first."""
     latest: dict[str, list[float | None]] = {}
     for round in rounds:
         shares = round.compute_shares()
         for name, examples in round.examples.items():
             latest[name] = [round.number, shares.get(name), round.losses.get(name), examples]
-    evaluations = collect_last_evaluations(rounds)
-    latest |= {name: [None] * 4 for name in evaluations if name not in latest}
     if not latest:
         return ""
-    medians = next((round.evaluation_medians for round in reversed(rounds) if round.evaluations), {})
-    metrics = [metric for metric in medians if metric != EXAMPLES]
     named = [finding.participant for finding in verdict.findings if finding.participant in latest]
-    body = ""
-    for name in list(dict.fromkeys([*named, *latest]))[:MAX_ROWS]:
-        values = latest[name]
-        if metrics:
-            last = evaluations.get(name, Evaluation(0, {}, {}))
-            values += [last.round or None, *map(last.metrics.get, metrics)]
-        cells = "".join(f"<td>{_format_claim(value)}</td>" for value in values)
-        body += f"<tr><th>{escape(sanitize_line(name))}</th>{cells}</tr>"
-    titles = ["participant", "round", "share", "training loss", "examples"]
+    names = list(dict.fromkeys([*named, *latest]))[:MAX_ROWS]
+    rows = [[sanitize_line(name), *map(_format_claim, latest[name])] for name in names]
+    table = _render_texts(["participant", "round", "share", "training loss", "examples"], rows)
     text = "The last round in which each participant replied. Loss and examples are self-reported."
-    if metrics:
-        titles += ["evaluated in round", *metrics]
-        text += " The further columns are also self-reported: the global model's results on the participant's data."
-    heads = "".join(f"<th>{escape(sanitize_line(title))}</th>" for title in titles)
-    table = f'<div class="maps"><div><table><thead><tr>{heads}</tr></thead><tbody>{body}</tbody></table></div></div>'
     return f"<h2>Participants</h2><p>{text}</p>{table}"
 
 

@@ -44,7 +44,7 @@ def test_the_harmed_site_and_the_faulty_one_read_differently(tmp_path):
     assert byzflow.make_verdict(file) == verdict
     assert read_audits(file)[-1] == strategy.evaluate_audit[-1]
     page = render_run_page(file)
-    assert "<td>0.25</td>" in page
+    assert "<td>0.25 (6)</td><td>far from the others</td>" in page
     assert "<b>acc" not in page
 
 
