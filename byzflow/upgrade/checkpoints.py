@@ -141,6 +141,25 @@ def rebuild_suspect_history(
     return history
 
 
+def add_earlier_members(history: SuspectHistory, run: RunFile | None) -> SuspectHistory:
+    """Return the history with the members in the run's rounds. Before 0.17, a checkpoint has none."""
+    if run is None or run.rounds[0].number != 1:
+        return history
+    recorded = history.members
+    history.members = {}
+    history.members_since = 0
+    for round in run.rounds:
+        if round.number <= history.last_round:
+            names = {round.get_node_id(name): name for name in round.participants}
+            # The rounds name neither the validators, nor the workers whose buffers counted without an update.
+            is_exact = round.is_from_flower and not round.basis.get("is_loss_of_sites")
+            counted = set(map(round.get_node_id, round.list_senders())) if is_exact else names
+            reported = {round.get_node_id(name): claim for name, claim in round.claims.items() if "=" in claim}
+            history.add_members(round.number, names, counted, reported)
+    history.members = recorded | history.members
+    return history
+
+
 def _decode_node_keys(entries: Mapping[str, Any]) -> ByNode:
     return ByNode({json.loads(node): entry for node, entry in entries.items()})
 

@@ -182,7 +182,9 @@ def _compare_updates(
     ratings = suspects.Ratings(receiver.round_f, damped, list_harmful(operator, state, senders))
     checksums = [zlib.crc32(model.data) for model in updates.models]
     claims = updates.sizes, updates.losses, screened, checksums, receiver.trusted, validation, ratings
-    judged = suspects.judge_updates(updates.sample, updates.senders, get_evidence(state), *claims, updates.models)
+    judged = suspects.judge_updates(
+        updates.sample, updates.senders, get_evidence(state), *claims, updates.models, updates.test_losses
+    )
     evidence = update_table(get_evidence(state), judged)
     absent_senders.shorten_evidence(evidence, len(senders))
     return evidence

@@ -74,6 +74,11 @@ MAX_LAGGING_COSINE_SHARE = 0.6  # of the median cosine
 MIN_LAGGING_COSINE = 0.1
 # Of the first validation loss. Nearer to the optimum, healthy sites lag too.
 MIN_REMAINING_LOSS_SHARE = 0.25
+# A multiple of the highest loss among the senders that are not excluded.
+MIN_EXCLUDED_LOSS_RATIO = 4.0
+# Another prevalence makes a loss high from the start. With wrong labels, it grows so much as the model learns.
+MIN_LOSS_RISE = 2.0
+HIGH_LOSS = f"it keeps being excluded, and reports over {MIN_EXCLUDED_LOSS_RATIO:g} times the others' loss"
 
 USUAL_DECAY = 0.9
 MIN_SUSPECT_SCORE = 0.4  # three rounds in a row with strong evidence reach it
@@ -136,6 +141,7 @@ class _Update:
     """Whether the sender has begun opposed to the others, or has once turned against its own direction."""
     is_trusted: bool = False
     has_extreme_loss: bool = False
+    has_high_loss: bool = False
     has_signed_loss: bool = False
     is_damped: bool = False
     is_repeat: bool = False
@@ -187,12 +193,13 @@ def judge_updates(
     validation: LossReport = NO_VALIDATION,
     ratings: Ratings = NO_RATINGS,
     models: Sequence[NDArray[Any]] = (),
+    test_losses: Sequence[float] = (),
 ) -> dict[Any, Any]:
     """Return the states of these senders, and of ALL_SENDERS, after one more round.
 
     `sample` has coordinates of finite updates, (n, k). `sizes` are the senders' numbers of examples, and `losses` the
     losses that they report, with NaN for none. Both are claims: a size explains a length within a limit, and a loss
-    only counts against its sender.
+    only counts against its sender. `test_losses` are like `losses`, from the latest evaluation of the global model.
 
     Pass `exclusions` if the aggregator can exclude senders. A direction then makes a sender suspect only by that
     evidence, by an abrupt change, or if more than f senders oppose the majority. `checksums` are those of the
@@ -212,9 +219,9 @@ def judge_updates(
         return notes | {node: NEW_SENDER | before.get(node, {}) | {"has trained": True} for node in trained}
     if notes:
         is_active = [node not in notes for node in senders]
-        columns: tuple[Sequence[Any], ...] = senders, sizes, losses, checksums, models
-        senders, sizes, losses, checksums, models = (list(compress(column, is_active)) for column in columns)
-        claims = sizes, losses, exclusions, checksums, trusted, validation, ratings, models
+        columns: tuple[Sequence[Any], ...] = senders, sizes, losses, checksums, models, test_losses
+        senders, sizes, losses, checksums, models, test_losses = (list(compress(own, is_active)) for own in columns)
+        claims = sizes, losses, exclusions, checksums, trusted, validation, ratings, models, test_losses
         return notes | judge_updates(sample[is_active], senders, before, *claims)
     common = before.get(ALL_SENDERS, {})
     states = [NEW_SENDER | before.get(node, {}) for node in senders]
@@ -261,6 +268,7 @@ def judge_updates(
         for state, update in zip(states, updates, strict=True):
             update.has_reversed = state.get("has reversed", False)
         _mark_opponents(updates, directions, comparison.progress, agreements, ratings.f)
+        _mark_high_losses(states, updates, test_losses or losses, "test loss" if test_losses else "loss", ratings.f)
         best_agreement = max(best_agreement, min(agreements))
     elif best_agreement < opposition.MIN_TELLING_AGREEMENT:
         best_agreement = min(opposition.measure_agreements(comparison.scaled_rows))
@@ -426,6 +434,28 @@ def _mark_opponents(
             update.opposition = Evidence(Source.AGREEMENT, OPPOSED_STRENGTH, agreement=agreements[row])
 
 
+def _mark_high_losses(
+    states: Sequence[changes.SenderState], updates: Sequence[_Update], losses: Sequence[float], name: str, f: int
+) -> None:
+    """Set `has_high_loss`. It compares with the highest loss of more than f others, which f liars cannot lower."""
+    reported = [row for row, loss in enumerate(losses) if 0 < loss < math.inf]
+    others = [losses[row] for row in reported if not _is_charge(updates[row].exclusion)]
+    limit = MIN_EXCLUDED_LOSS_RATIO * max(others) if len(others) > f else math.inf
+    for row in reported:
+        state = states[row]
+        loss = losses[row]
+        first = state.setdefault(f"first {name}", loss)
+        lowest = state[f"lowest {name}"] = min(loss, state.get(f"lowest {name}", loss))
+        if updates[row].may_differ_in_prevalence:
+            state["other prevalence"] = True
+        is_explained = state.get("other prevalence", False) and loss < MIN_LOSS_RISE * lowest
+        updates[row].has_high_loss = loss > max(limit, MIN_SHARE_OF_FIRST_LOSS * first) and not is_explained
+
+
+def _is_charge(exclusion: Evidence | None) -> bool:
+    return exclusion is not None and exclusion.source not in (Source.GROUP, Source.DRIFT)
+
+
 def judge_sender(state: changes.SenderState, update: _Update, is_trusted: bool, validation: LossReport) -> None:
     """Turn the evidence of one round into the finding in a sender's state. Nothing else makes a suspect at a server."""
     was_suspect = state["is_suspect"]
@@ -435,7 +465,7 @@ def judge_sender(state: changes.SenderState, update: _Update, is_trusted: bool, 
     is_explained = update.may_differ_in_prevalence and not was_suspect
     if is_explained and exclusion and exclusion.agreement is not None:
         exclusion = exclusion._replace(strength=0.0)
-    charge = None if exclusion and exclusion.source in (Source.GROUP, Source.DRIFT) else exclusion
+    charge = exclusion if _is_charge(exclusion) else None
 
     is_confirmed = charge is not None and charge.strength >= STRONG
     if charge and update.is_explained_by_size(charge.source):
@@ -510,6 +540,8 @@ def _list_evidence(
         yield Evidence(Source.NORM, strength, size=update.length, reference=update.size)
     if update.is_copy:
         yield Evidence(Source.COPY, STRONG)
+    if exclusion and update.has_high_loss:
+        yield Evidence(Source.OTHER, STRONG, reason=HIGH_LOSS)
     if exclusion:
         yield exclusion
     if update.opposition:

@@ -39,7 +39,7 @@ UNCHANGED = (
 class Observation(NamedTuple):
     """The finite updates of a round. `sample` has some of their coordinates, (n, k), and `view_rows` returns all.
 
-    `sizes`, `losses` and `models` are as in `judge_updates`.
+    `sizes`, `losses`, `models` and `test_losses` are as in `judge_updates`.
     """
 
     senders: Sequence[Hashable]
@@ -48,6 +48,7 @@ class Observation(NamedTuple):
     sizes: Sequence[float] = ()
     losses: Sequence[float] = ()
     models: Sequence[NDArray[Any]] = ()
+    test_losses: Sequence[float] = ()
 
 
 class UpdateWarnings(StoredPart):
