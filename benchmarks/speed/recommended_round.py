@@ -157,11 +157,11 @@ def prepare_replies(strategy: Strategy, number: int, model: ArrayRecord, clients
     return replies
 
 
-def time_rounds(strategy: Strategy, case: Case) -> Iterator[float]:
+def time_rounds(strategy: Strategy, case: Case, rounds: int = WARMUP_ROUNDS + MEASURED_ROUNDS) -> Iterator[float]:
     """Yield the CPU seconds of each round's aggregation, and of freeing its replies, which `Robust` does at once."""
     clients = Clients(case)
     model = clients.make_first_model()
-    for number in range(1, WARMUP_ROUNDS + MEASURED_ROUNDS + 1):
+    for number in range(1, rounds + 1):
         replies = prepare_replies(strategy, number, model, clients)
         start = time.process_time()
         result, _ = strategy.aggregate_train(number, replies)
