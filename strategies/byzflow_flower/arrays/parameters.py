@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 from flwr import common
-from flwr.app import Array, ArrayRecord
+from flwr.app import ArrayRecord
 from flwr.common import Parameters
 
 from byzflow.errors import ModelError
+from byzflow_flower.arrays.records import make_array
 
 
 def to_record(parameters: Parameters) -> ArrayRecord:
@@ -17,15 +18,20 @@ def to_record(parameters: Parameters) -> ArrayRecord:
             "the strategy's parameters are raw bytes without dtype and shape, as those of FedAvgAndroid: legacy.Robust "
             "needs the .npy format of ndarrays_to_parameters, at the server and at the clients, as FedAvg uses it"
         )
-    pairs = zip(common.parameters_to_ndarrays(parameters), parameters.tensors, strict=True)
-    arrays = (Array(str(values.dtype), values.shape, parameters.tensor_type, data) for values, data in pairs)
-    return ArrayRecord({str(index): array for index, array in enumerate(arrays)})
+    record = to_unchecked_record(parameters)
+    for array in record.values():
+        values = common.bytes_to_ndarray(array.data)
+        array.dtype = str(values.dtype)
+        array.shape = values.shape
+    return record
 
 
 def to_unchecked_record(parameters: Parameters) -> ArrayRecord:
     """Return a client's parameters as a record. `byzflow_flower.arrays.npy` checks their bytes later."""
-    tensors = enumerate(parameters.tensors)
-    return ArrayRecord({str(index): Array("", (), parameters.tensor_type, data) for index, data in tensors})
+    record = ArrayRecord()
+    for index, data in enumerate(parameters.tensors):
+        record[str(index)] = make_array("", (), parameters.tensor_type, data)
+    return record
 
 
 def to_parameters(record: ArrayRecord) -> Parameters:
