@@ -76,6 +76,8 @@ class RoundLog(LoggedFindings):
     writer: RecordWriter | None = None
     _num_problems = 0
     _num_forgotten = 0  # the rounds that a stored state had no room for
+    _stored: Sequence[Round] = ()  # the rounds of the last state
+    _num_offered = 0  # the rounds from which those were chosen
 
     def __init__(self, file: Path | None = None, earlier: Iterable[RoundRecord] = ()) -> None:
         self.rounds = convert_run(earlier)
@@ -128,18 +130,28 @@ class RoundLog(LoggedFindings):
         self.writer.resume(file_size)
         rounds = convert_run(self.writer.read_records()) if len(self.rounds) < done else []
         if len(rounds) > len(self.rounds) and rounds[-1].number == done:
-            self._num_forgotten = max(self._num_forgotten + len(self.rounds) - len(rounds), 0)
-            self.rounds = rounds
+            self._replace_rounds(rounds, max(self._num_forgotten + len(self.rounds) - len(rounds), 0))
+
+    def _replace_rounds(self, rounds: list[Round], num_forgotten: int) -> None:
+        self.rounds = rounds
+        self._num_forgotten = num_forgotten
+        self._stored = ()
+        self._num_offered = 0
+
+    def _select_rounds(self) -> tuple[Sequence[Round], int]:
+        """Return the rounds for a state, and the number of all others. A dropped round is never read again."""
+        self._stored = _select_stored([*self._stored, *self.rounds[self._num_offered :]])
+        self._num_offered = len(self.rounds)
+        return self._stored, self._num_forgotten + len(self.rounds) - len(self._stored)
 
     def pack_evidence(self) -> Tensor:
         """Return what the verdict needs, as compressed JSON of a bounded size. Equal runs give equal bytes."""
         import torch
 
-        rounds = _select_stored(self.rounds)
+        rounds, forgotten = self._select_rounds()
         default = vars(Round(0))
         timeless = (vars(replace(round, seconds=None, time="")) for round in rounds)
         fields = [{key: value for key, value in round.items() if value != default[key]} for round in timeless]
-        forgotten = self._num_forgotten + len(self.rounds) - len(rounds)
         text = json.dumps({"rounds": fields, "forgotten": forgotten}, default=dict)
         return torch.frombuffer(bytearray(zlib.compress(text.encode(), 1)), dtype=torch.uint8)
 
@@ -149,19 +161,17 @@ class RoundLog(LoggedFindings):
             evidence = json.loads(zlib.decompress(packed.numpy(force=True).tobytes()))
         except zlib.error as error:
             raise CheckpointError(f"the stored evidence of the verdict is damaged: {error}") from None
-        self.rounds = [Round(**fields) for fields in evidence["rounds"]]
-        self._num_forgotten = int(evidence["forgotten"])
+        self._replace_rounds([Round(**fields) for fields in evidence["rounds"]], int(evidence["forgotten"]))
 
     def state_dict(self) -> dict[str, Any]:
-        rounds = [dict(vars(round)) for round in _select_stored(self.rounds)]
-        state = {"rounds": rounds, "problems": self._num_problems, "file_size": self.file_size}
-        return super().state_dict() | state | {"forgotten": self._num_forgotten + len(self.rounds) - len(rounds)}
+        rounds, forgotten = self._select_rounds()
+        state = {"rounds": [dict(vars(round)) for round in rounds], "forgotten": forgotten}
+        return super().state_dict() | state | {"problems": self._num_problems, "file_size": self.file_size}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
-        self.rounds = [Round(**fields) for fields in state["rounds"]]
+        self._replace_rounds([Round(**fields) for fields in state["rounds"]], state.get("forgotten", 0))
         self._num_problems = state["problems"]
-        self._num_forgotten = state.get("forgotten", 0)
         if self.writer is not None:
             self.writer.resume(state["file_size"])
 
