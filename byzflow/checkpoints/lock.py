@@ -5,11 +5,10 @@ from __future__ import annotations
 import errno
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from byzflow.aggregation.state import get_previous_path, get_scratch_folder
-from byzflow.common.files.output_files import MAX_START_BYTES
 from byzflow.errors import FederationError
 
 # The answers of Lustre without its option `flock`, of NFS without a lock service, and of some FUSE mounts.
@@ -59,7 +58,7 @@ class RunLock:
                     f"a later run has taken over {file.parent}, or its checkpoint has changed: go on with that run, "
                     "or build a new one"
                 )
-            _remove_unfinished_saves(file)
+            shutil.rmtree(get_scratch_folder(file), ignore_errors=True)
         self._holders += 1
 
     def _lock_file(self, file: Path) -> None:
@@ -91,13 +90,3 @@ def identify_version(checkpoint: Path) -> object:
     """Return a value that changes when the checkpoint is written, and not when it gets another name."""
     stats = [path.stat() for path in (checkpoint, get_previous_path(checkpoint)) if path.exists()]
     return [(stat.st_size, stat.st_mtime_ns) for stat in stats]
-
-
-def _remove_unfinished_saves(file: Path) -> None:
-    shutil.rmtree(get_scratch_folder(file), ignore_errors=True)
-    for stray in file.parent.glob(".tmp??????"):  # a stored folder may have those of safetensors itself
-        with suppress(OSError):
-            with stray.open("rb") as stream:
-                is_checkpoint = b'"format":"byzflow checkpoint ' in stream.read(MAX_START_BYTES)
-            if is_checkpoint:
-                stray.unlink()

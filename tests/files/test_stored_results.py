@@ -18,7 +18,7 @@ from torch import nn
 
 import byzflow
 from byzflow import Federation, LearnerNode
-from byzflow.aggregation.state import get_scratch_folder, hash_tensors, save_state
+from byzflow.aggregation.state import get_scratch_folder, hash_tensors
 from byzflow.checkpoints.lock import RunLock
 from byzflow.cli import group
 from byzflow.errors import FederationError, InvalidRun, SpecError
@@ -194,10 +194,8 @@ def test_a_second_flower_server_is_refused():
 
 def test_the_next_run_removes_only_unfinished_checkpoints():
     file = Path("kept/flower.safetensors")
-    save_state(file, {"rounds": 1})
-    file.rename("kept/.tmpAb12Cd")
+    get_scratch_folder(file).mkdir(parents=True)
     Path("kept/.tmpOthers").write_text("of another program")
-    get_scratch_folder(file).mkdir()
     (get_scratch_folder(file) / ".tmpEf34Gh").touch()
     with RunLock(file, print):
         assert sorted(os.listdir("kept")) == [".flower.safetensors.lock", ".tmpOthers"]
