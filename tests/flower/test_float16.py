@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 import numpy as np
@@ -10,7 +9,7 @@ import pytest
 from flwr.app import Array, ArrayRecord
 
 import byzflow
-from byzflow_flower.arrays.arithmetic import add_arrays, compute_norm, count_non_finite, subtract_arrays
+from byzflow_flower.arrays.arithmetic import add_arrays, count_non_finite, subtract_arrays
 from byzflow_flower.arrays.sent_model import SentModel
 from tests.flower.federation import to_numpy, to_record
 
@@ -34,12 +33,6 @@ def test_sums_and_differences_have_the_bits_of_numpy() -> None:
             assert (result.dtype, result.shape) == (expected.dtype, expected.shape)
             assert np.array_equal(result, expected, equal_nan=True)
     assert count_non_finite(a) == 2048
-
-
-@pytest.mark.parametrize("number", [2.0**-20, 1.0, 1000.0])
-def test_a_norm_neither_overflows_nor_vanishes(number: float) -> None:
-    arrays = {"weight": np.full((100, 899), number, np.float16), "bias": np.full(100, -number, np.float16)}
-    assert math.isclose(compute_norm(arrays), 300 * number, rel_tol=1e-4)
 
 
 def test_the_server_leaves_no_arithmetic_on_a_model_to_numpy() -> None:

@@ -1,9 +1,7 @@
-"""Sums, differences and norms of arrays. torch computes those of float16, for which numpy takes 20 times as long."""
+"""Sums and differences of arrays. torch computes those of float16, for which numpy takes 20 times as long."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -31,17 +29,6 @@ def subtract_arrays(a: NDArray[Any], b: NDArray[Any]) -> NDArray[Any]:
     out = np.empty_like(a)
     torch.sub(view_as_tensor(a), view_as_tensor(b), out=torch.from_numpy(out))
     return out
-
-
-def compute_norm(arrays: Mapping[str, NDArray[Any]]) -> float:
-    """Return the Euclidean norm of all arrays together. Squares of float16 are summed in float32."""
-    return math.sqrt(sum(map(_sum_squares, arrays.values())))
-
-
-def _sum_squares(values: NDArray[Any]) -> float:
-    if values.dtype == np.float16:
-        return float(numerics.compute_norm(view_as_tensor(np.asarray(values)))) ** 2
-    return float(np.vdot(values, values))
 
 
 def count_non_finite(values: NDArray[Any]) -> int:

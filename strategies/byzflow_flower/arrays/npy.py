@@ -67,9 +67,9 @@ def read_array(array: Array, shape: tuple[int, ...], dtype: np.dtype[Any]) -> ND
 def _match_header(text: bytes, shape: tuple[int, ...], dtype: np.dtype[Any]) -> tuple[_Header, int, bool]:
     """Return the fields of a header that fits, the bytes that must follow it, and whether they need no conversion."""
     header = _parse_header(text)
-    is_native = header.dtype == _make_native(dtype)
+    is_native = header.dtype == make_native(dtype)
     is_convertible = is_native or (_is_float(header.dtype) and _is_float(dtype))
-    if not is_convertible and _make_native(header.dtype) != _make_native(dtype):
+    if not is_convertible and make_native(header.dtype) != make_native(dtype):
         raise BadArray(f"is {header.dtype}, {dtype} was sent")
     if header.shape != shape:
         raise BadArray(f"has shape {str(header.shape)[:60]}, {shape} was sent")
@@ -102,7 +102,7 @@ def read_converted(array: Array, shape: tuple[int, ...], dtype: np.dtype[Any]) -
     return converted
 
 
-def _make_native(dtype: np.dtype[Any]) -> np.dtype[Any]:
+def make_native(dtype: np.dtype[Any]) -> np.dtype[Any]:
     return dtype if dtype.isnative else dtype.newbyteorder("=")
 
 

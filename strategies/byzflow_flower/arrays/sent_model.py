@@ -24,7 +24,15 @@ from byzflow.common.text.name_lists import join_names
 from byzflow.errors import ModelError
 from byzflow.rows import Rows, Shifted
 from byzflow_flower.arrays.arithmetic import add_arrays, count_non_finite, subtract_arrays
-from byzflow_flower.arrays.npy import BadArray, encode_array, read_array, read_converted, read_dtype, read_numeric
+from byzflow_flower.arrays.npy import (
+    BadArray,
+    encode_array,
+    make_native,
+    read_array,
+    read_converted,
+    read_dtype,
+    read_numeric,
+)
 from byzflow_flower.arrays.records import copy_arrays
 
 Arrays = Mapping[str, NDArray[Any]]
@@ -109,6 +117,7 @@ class SentModel:
         if extra or (missing if not allow_partial else missing.issuperset(self.weights)):
             raise BadArray(f"other keys than sent:{_format_names(' missing', missing)}{_format_names(' extra', extra)}")
         arrays = {}
+        received = dict(record.items())
         buffers = frozenset(self.buffers)
         for name, sent in self.arrays.items():
             if name in missing:
@@ -117,7 +126,7 @@ class SentModel:
             may_convert = sent.dtype == np.float64 or name in buffers
             read = read_converted if may_convert else read_array
             try:
-                arrays[name] = read(record[name], sent.shape, sent.dtype)
+                arrays[name] = read(received[name], sent.shape, sent.dtype)
             except BadArray as error:
                 raise BadArray(f"array {name!r} {error}") from None
         returned = [name for name in self.weights if name in arrays]
@@ -152,10 +161,9 @@ class SentModel:
         sent = Rows.of([{name: self.arrays[name] for name in names}])
         dtypes = [leaf.dtype for leaf in sent.layout.leaves]
         # The kernels trust these dtypes. An array is copied only if it has another dtype, or Fortran's order.
-        native = {name: self.arrays[name].dtype.newbyteorder("=") for name in names}
+        native = [(name, make_native(self.arrays[name].dtype)) for name in names]
         sources = (
-            FlatArrays([np.asarray(arrays[name], native[name], order="C") for name in names], dtypes)
-            for arrays in replies
+            FlatArrays([np.asarray(arrays[name], dtype, "C") for name, dtype in native], dtypes) for arrays in replies
         )
         return Shifted(Rows(tuple(sources), sent.layout), sent)
 

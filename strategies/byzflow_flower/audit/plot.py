@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -99,26 +100,17 @@ def _draw_heatmap(
     table = [[column.get(int(node.node), math.nan) for column in values] for node in nodes]
     axes.imshow(table, cmap=colormaps[cmap].with_extremes(bad=EMPTY), vmin=0, vmax=2, aspect="auto")
     rows = {int(node.node): row for row, node in enumerate(nodes)}
+    draw_mark = partial(axes.text, ha="center", va="center")
     for column, audit in enumerate(rounds):
         replied = audit.weights.keys() | audit.distances.keys()
         rejected = {entry.node_id: entry.malformed for entry in audit.rejected if entry.node_id not in replied}
         for node, malformed in rejected.items():
             if node in rows:
                 mark, colour = ("×", MALFORMED) if malformed else ("·", SILENT)
-                axes.text(
-                    column, rows[node], mark, color=colour, fontsize=9, fontweight="bold", ha="center", va="center"
-                )
+                draw_mark(column, rows[node], mark, color=colour, fontsize=9, fontweight="bold")
         for node in (*audit.excluded, *audit.exclusions):
             if node in rows and node not in rejected:
-                axes.text(
-                    column,
-                    rows[node],
-                    "–",
-                    color="white" if node in replied else SILENT,
-                    fontsize=8,
-                    ha="center",
-                    va="center",
-                )
+                draw_mark(column, rows[node], "–", color="white" if node in replied else SILENT, fontsize=8)
     for edge in range(1, len(nodes)):
         axes.axhline(edge - 0.5, color="white", linewidth=0.8)
     if len(rounds) <= 60:

@@ -98,7 +98,8 @@ def compute_consensus(initial: SentModel, models: Sequence[PeerModel]) -> tuple[
     """Return the coordinate-wise median of all models, and the median of their distances from it."""
     centre = byzflow.aggregate("median", [model.update for model in models])
     squares = measure_distances(Rows.of([model.update for model in models]), Rows.of([centre])).square().numpy()
-    return initial.apply_update(centre, compute_median_buffers(initial, models)), math.sqrt(np.median(squares))
+    buffers = compute_median_buffers(initial, [model.arrays for model in models])
+    return initial.apply_update(centre, buffers), math.sqrt(np.median(squares))
 
 
 def evaluate_models(evaluate: Evaluate, server_round: int, models: Iterable[ArrayRecord]) -> MetricRecord:

@@ -245,7 +245,7 @@ class _Replies(RoundUpdates):
             self.member_sizes = host.participants.list_member_sizes(self.senders)
         if host.server_loss is not None and replies:
             model.match_returned_arrays(self.models, self.buffer_f)
-            self._loss_buffers = compute_median_buffers(model.sent, [] if keeps_buffers else replies, self.buffer_f)
+            self._loss_buffers = compute_median_buffers(model.sent, [] if keeps_buffers else self.models, self.buffer_f)
             self._loss_buffers |= {name: self.start[name] for name in model.open_buffers}  # replies are differences
 
     def aggregate(self, extras: dict[str, Any]) -> Aggregation:

@@ -28,8 +28,9 @@ class Members(StoredPart):
         """Return the number of disconnected members. Those in `excluded` are retired, and do not count."""
         self._round += 1
         first_listed = self._first_listed
-        for node in connected:
-            first_listed.setdefault(node, self._round)
+        first_listed |= dict.fromkeys(connected.difference(first_listed), self._round)
+        if len(first_listed) == len(connected):
+            return 0
         for node in first_listed.keys() - connected - self._last_reply.keys():
             del first_listed[node]
         unnamed = [node for node in first_listed.keys() - connected if node < 0]

@@ -56,7 +56,7 @@ def protect_claims(claims: Sequence[Claims], f: int) -> ProtectedClaims:
         else:
             values = [value] * len(claims)
         for client_values, client_value in zip(protected.values, values, strict=True):
-            client_values[name] = list(client_value) if isinstance(client_value, list) else client_value
+            client_values[name] = client_value
     return protected
 
 

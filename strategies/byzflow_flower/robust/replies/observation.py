@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
-
-from flwr.app import ConfigRecord
 
 from byzflow.aggregation.monitor.sample import sample_updates
 from byzflow.aggregation.monitor.update_warnings import Observation
 from byzflow.verdicts.evaluations import EXAMPLES
-from byzflow_flower.arrays.records import select_records
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.robust.nodes.participants import Participants
 from byzflow_flower.robust.nodes.sizes import NodeSizes
 from byzflow_flower.robust.replies.identities import omit_identities
 from byzflow_flower.robust.replies.parts import group_weights_by_senders
-from byzflow_flower.robust.replies.validation import REPORTED, Reply
+from byzflow_flower.robust.replies.validation import Reply
 
 LOSS_METRICS = ("train_loss", "train-loss", "loss")
 
@@ -43,19 +40,16 @@ def observe_replies(origin: SentModel, replies: Sequence[Reply], participants: P
 
 def read_loss(reply: Reply) -> float:
     """Return the loss that a client reports with its update, or NaN."""
-    older_metrics: Mapping[str, Any] = reply.message.content.get(REPORTED, {})
     for name in LOSS_METRICS:
-        loss = reply.metrics.get(name, older_metrics.get(name))
+        loss = reply.values.get(name)
         if isinstance(loss, float):
             return loss
     return math.nan
 
 
 def read_scores(reply: Reply, weighted_by: str) -> dict[str, Any]:
-    """Return a client's metrics without its number of examples, in either of Flower's APIs."""
-    metrics = {**select_records(reply.message.content, ConfigRecord).get(REPORTED, {}), **reply.metrics}
-    del metrics[weighted_by]
-    return metrics
+    """Return a client's metrics without its number of examples."""
+    return {name: value for name, value in reply.values.items() if name != weighted_by}
 
 
 def read_evaluation(reply: Reply, weighted_by: str) -> dict[str, Any]:

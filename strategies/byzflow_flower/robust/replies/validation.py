@@ -12,9 +12,10 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain
 from logging import getLogger
+from statistics import mode
 from typing import Any, TypeVar
 
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from numpy.typing import NDArray
 
 import byzflow
@@ -66,12 +67,18 @@ class Reply:
     def node_id(self) -> int:
         return self.message.metadata.src_node_id
 
+    @cached_property
+    def values(self) -> dict[str, Any]:
+        """The client's metrics, in either of Flower's APIs."""
+        older = select_records(self.message.content, ConfigRecord).get(REPORTED, {})
+        return dict(chain(older.items(), self.metrics.items()))
+
     def release_arrays(self) -> None:
         """Free the memory of the client's model, also in its message."""
         if self.arrays:
             self.arrays.clear()
-            records = self.message.content.items()
-            self.message.content = RecordDict({name: record for name, record in records if name != self.arrays_name})
+            self.message.content = self.message.content.copy()
+            self.message.content.pop(self.arrays_name, None)
 
 
 @dataclass(frozen=True)
@@ -136,7 +143,7 @@ def _parse_replies(
     unanswered = Counter(asked)
     for message in messages:
         node = message.metadata.src_node_id
-        if message.has_error() and node not in asked:
+        if message.has_error() and node not in unanswered:
             continue  # the SuperLink's own error for a lost node, which gets "no reply" below
         if not unanswered[node]:
             # Not malformed, because f counts one reply per request: repeated replies must not use it up.
@@ -170,14 +177,16 @@ def keeps_client_vectors(operator: byzflow.Operator) -> bool:
 
 def _select_majority_part(replies: Sequence[Reply]) -> tuple[list[Reply], list[Rejection]]:
     """Return the replies that hold the most common part of the model, and reject the others."""
-    usual = Counter(tuple(reply.arrays) for reply in replies).most_common(1)[0][0] if replies else ()
-    rejected = []
+    usual = mode(tuple(reply.arrays) for reply in replies) if replies else ()
+    majority, rejected = [], []
     for reply in replies:
-        if tuple(reply.arrays) != usual:
+        if tuple(reply.arrays) == usual:
+            majority.append(reply)
+        else:
             differing = join_names(sorted(reply.arrays.keys() ^ usual), MAX_NAMES)
             reason = f"it holds another part of the model than most replies: they differ in {differing}"
             rejected.append(Rejection(reply.node_id, reason, by_comparison=True))
-    return [reply for reply in replies if tuple(reply.arrays) == usual], rejected
+    return majority, rejected
 
 
 def _select_complete_replies(replies: Sequence[Reply], names: Sequence[str]) -> tuple[list[Reply], list[Rejection]]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from statistics import mode
 from typing import Any
@@ -33,14 +32,6 @@ class StepFailed(FederationError):
     """Raised when the wrapped strategy needs a value that is withheld, or cannot use a client's label."""
 
 
-@dataclass(frozen=True)
-class _Client:
-    """A client's reply, and the content that the strategy gets in its place."""
-
-    reply: Reply
-    content: RecordDict
-
-
 class Handover:
     """The replies for the wrapped strategy's `aggregate_train`.
 
@@ -60,7 +51,8 @@ class Handover:
         self._arrays_name, self._metrics_name = _find_usual_record_names(replies)
         claims = [_flatten_values(reply.message.content, reply.metrics_name) for reply in replies]
         self._protected = protect_claims(claims, f)
-        self._clients: list[_Client] = []
+        self._replies = replies
+        self._contents: list[RecordDict] = []  # which the strategy gets in place of theirs
         self.messages: list[Message] = []
         self._plain_means: Mapping[str, Any] = {}  # of the metrics that the step got as trimmed estimates
         for reply, protected in zip(replies, self._protected.values, strict=True):
@@ -68,21 +60,20 @@ class Handover:
                 content = self._build_content(protected)
             else:
                 content = RecordDict({**reply.message.content, reply.metrics_name: MetricRecord(dict(reply.metrics))})
-            self._clients.append(_Client(reply, content))
+            self._contents.append(content)
             self.messages.append(_copy_message(reply.message, content))
 
     def set_models(self, models: Iterable[ArrayRecord]) -> None:
         """Put one model into each reply that the strategy gets, in the order of the replies."""
-        for client, model in zip(self._clients, models, strict=True):
-            own_name = client.reply.arrays_name
-            name = own_name if own_name in select_records(client.content, ArrayRecord) else None
-            client.content[name or self._arrays_name] = model.copy()  # strategies empty the records that they get
+        for reply, content, model in zip(self._replies, self._contents, models, strict=True):
+            name = self._arrays_name if self._is_protected else reply.arrays_name
+            content[name] = model.copy()  # strategies empty the records that they get
 
     def set_metric(self, name: str, values: Sequence[float]) -> None:
         """Overwrite one metric, such as the number of examples, in each reply that the strategy gets."""
-        for client, value in zip(self._clients, values, strict=True):
-            record = next(record for record in client.content.metric_records.values() if self._weighted_by in record)
-            record[name] = value
+        for content, value in zip(self._contents, values, strict=True):
+            records = select_records(content, MetricRecord).values()
+            next(record for record in records if self._weighted_by in record)[name] = value
 
     def pad_replies(self, count: int, model: ArrayRecord, request: Message) -> None:
         """Add replies with this model until there are `count`.
@@ -90,7 +81,7 @@ class Handover:
         Each is a copy of `request`, with the first client's protected values. Metric functions do not get them.
         """
         while len(self.messages) < count:
-            content = self._build_content(self._protected.values[0] if self._clients else {})
+            content = self._build_content(self._protected.values[0] if self._replies else {})
             content[self._arrays_name] = model.copy()
             self.messages.append(_copy_message(request, content))
 
@@ -106,21 +97,21 @@ class Handover:
         name = "train_metrics_aggr_fn"
         functions = [vars(layer).get(name) for layer in layers]
         if is_steering or all(is_from_flower(function) for function in functions if callable(function)):
-            for client in self._clients:  # Flower's loop holds them until the next round's replies are all there
-                client.reply.release_arrays()
+            for reply in self._replies:  # Flower's loop holds them until the next round's replies are all there
+                reply.release_arrays()
         try:
             with patch_metric_functions(layers, name, partial(self._aggregate_metrics, is_steering)):
                 arrays, metrics = strategy.aggregate_train(server_round, list(self.messages))
         except (LookupError, TypeError, AggregationError) as error:
-            has_too_few_replies = self._f and len(self._clients) <= 2 * self._f
+            has_too_few_replies = self._f and len(self._replies) <= 2 * self._f
             may_lack_name = has_too_few_replies and not isinstance(error, TypeError)  # of a record or a metric
             may_lack_value = self._is_protected and (self._protected.withheld or self._protected.labels)
             if not (may_lack_value or may_lack_name):
                 raise
             raise StepFailed(f"the strategy raised {format_error(error):.200}; {self._explain_failure()}") from error
         finally:
-            for client in self._clients:
-                client.reply.release_arrays()
+            for reply in self._replies:
+                reply.release_arrays()
         reported = MetricRecord(dict(metrics or {}))
         for key, mean in self._plain_means.items():
             if key in reported and reported[key] == self._scores.trimmed.get(key):  # the step has passed it on
@@ -130,25 +121,25 @@ class Handover:
     @property
     def has_honest_disagreement(self) -> bool:
         """Whether a value is withheld although there are so many replies that malicious clients are not the cause."""
-        return self._is_protected and bool(self._protected.withheld) and len(self._clients) > 3 * self._f
+        return self._is_protected and bool(self._protected.withheld) and len(self._replies) > 3 * self._f
 
     def _explain_failure(self) -> str:
         if self._protected.withheld:
             withheld = _format_names(self._protected.withheld)
             return (
-                f"it does not get {withheld}, because no value of the {len(self._clients)} replies is safe with "
+                f"it does not get {withheld}, because no value of the {len(self._replies)} replies is safe with "
                 f'f={self._f}: report numbers, which need {2 * self._f + 1} replies, or pass strategy_metrics="own"'
             )
         if self._protected.labels:
             return f"a client may have sent an unknown {_format_names(self._protected.labels)}"
-        return f"{len(self._clients)} replies are too few to agree on names of records and metrics with f={self._f}"
+        return f"{len(self._replies)} replies are too few to agree on names of records and metrics with f={self._f}"
 
     def _aggregate_metrics(
         self, is_steering: bool, function: MetricFunction, contents: Iterable[RecordDict], weighted_by: str
     ) -> Any:
         """Stand in for the strategy's metric function `function`, and return the metrics of these contents."""
-        sent_by_id = {id(client.content): client.reply.message.content for client in self._clients}
-        padding = {id(message.content) for message in self.messages[len(self._clients) :]}
+        sent_by_id = {id(own): reply.message.content for own, reply in zip(self._contents, self._replies, strict=True)}
+        padding = {id(message.content) for message in self.messages[len(self._replies) :]}
         contents = [content for content in contents if id(content) not in padding]
         sent = [sent_by_id[id(content)] for content in contents if id(content) in sent_by_id]
         if len(sent) < len(contents):  # the strategy has made records of its own
@@ -233,8 +224,8 @@ def _flatten_values(content: RecordDict, metrics_name: str | None = None) -> dic
     values = {}
     for record_name, record in content.items():
         place = MAIN_RECORD if record_name == metrics_name else record_name
-        for kind in (MetricRecord, ConfigRecord):
-            if isinstance(record, kind):
-                for name, value in record.items():
-                    values[place, kind, name] = value
+        if not isinstance(record, ArrayRecord):
+            kind = MetricRecord if isinstance(record, MetricRecord) else ConfigRecord
+            for name, value in record.items():
+                values[place, kind, name] = value
     return values

@@ -259,10 +259,11 @@ class InnerStrategy:
         if rule == "server":
             return self._model.sent.buffer_values
         origin = self._model.origin
+        models = [reply.arrays for reply in result.replies]
         if rule != "mean":
             others = tuple(name for name in origin.buffers if name not in result.statistics)
-            return {**compute_median_buffers(replace(origin, buffers=others), result.replies, f), **result.statistics}
-        buffers = compute_mean_buffers(origin, result.replies, examples)
+            return {**compute_median_buffers(replace(origin, buffers=others), models, f), **result.statistics}
+        buffers = compute_mean_buffers(origin, models, examples)
         if self._gets_own_replies:  # the strategy averages the floating ones itself
             return {name: values for name, values in buffers.items() if values.dtype.kind != "f"}
         return buffers

@@ -93,7 +93,7 @@ class Scores:
         claims = []
         for content in contents:
             records = select_records(content, MetricRecord).values()
-            claims.append(dict(next((record for record in records if weighted_by in record), {})))
+            claims.append(dict(next((record.items() for record in records if weighted_by in record), ())))
         weights = np.array([as_float(values.pop(weighted_by)) for values in claims])  # type: ignore[arg-type]
         means = MetricRecord()
         for name, clients, numbers in self._list_common_metrics(claims):

@@ -148,7 +148,7 @@ class ResumableRun(Strategy):
             self._run.aggregator.model.infinite = saved.get("infinite")
             self._restore_strategies()
             self._run.nodes.set_state(saved["kept"]["nodes"])
-            self._run.restore_state(self.strategy, saved["kept"]["memory"], self.file)
+            self._run.load_state(saved["kept"]["memory"], self.file)
             if self._noise is not None:
                 self._noise.restore_accountant(saved[ACCOUNTANT], self.file)
 

@@ -162,7 +162,7 @@ class Stragglers:
             if reply.metadata.reply_to_message_id in self._collected_ids:
                 continue
             request = self.requests.pop(reply.metadata.reply_to_message_id, None)
-            self._record_answer(reply.metadata.src_node_id, request.step if request else step.name, -math.inf)
+            self._record_answer(reply.metadata.src_node_id, request.step if request else step.name)
         missing = step.list_missing()
         if missing and not step.has_grace:
             timeout = find_loop_timeout(START_TIMEOUT.get())
@@ -173,14 +173,13 @@ class Stragglers:
         arrivals = {node: arrival for node, arrival in step.arrivals.items() if arrival < limit}
         self.times.add_step(step.started, seconds, arrivals, missing)
         self.times.late.add_timely_replies(step.name, step.arrivals)
-        if seconds < limit:  # a reply that was lost at once has cost nothing
-            missing = []
+        timed_out = set(missing) if seconds >= limit else set()  # a reply that was lost at once has cost nothing
         for message in step.messages:
             node = message.metadata.dst_node_id
-            if node in missing and message.metadata.message_id:
+            if node in timed_out and message.metadata.message_id:
                 request = Request(node, step.name, step.started, free=step.started, pending=now, is_own=False)
                 self.requests.setdefault(message.metadata.message_id, request)
-        self._count_timeouts(step, missing)
+        self._count_timeouts(step, timed_out)
 
     def close(self) -> None:
         """Stop watching the grid, and give up the replies that are still arriving."""
@@ -260,9 +259,11 @@ class Stragglers:
                 senders.add(reply.metadata.src_node_id)
         seconds = time.monotonic() - step.started
         if senders:
-            for node in senders.intersection(step.list_missing()):
+            senders = senders.intersection(step.list_missing())
+            for node in senders:
                 step.arrivals[node] = seconds
-                self._record_answer(node, step.name, step.started)
+                self._record_answer(node, step.name)
+            self._drop_lost_requests(senders, step.name, step.started)
         if step is self.step and seconds >= step.next_notice_s and (missing := step.list_missing()):
             step.next_notice_s = 2 * seconds
             logger.info("%s: after %d min, still waiting for %s", step.name, seconds // 60, self.format_nodes(missing))
@@ -358,15 +359,18 @@ class Stragglers:
             node, step = request.node, request.step
             seconds = self.times.late.add_late_reply(node, step, request.sent, request.free, time.monotonic())
             self.times.add_late_reply(node, step, seconds)
-        self._record_answer(request.node, request.step, request.sent)
+        self._record_answer(request.node, request.step)
+        self._drop_lost_requests({request.node}, request.step, request.sent)
 
-    def _record_answer(self, node: int, step: str, sent: float) -> None:
-        """Record that a node has answered a message of the time `sent`. Its earlier ones of that kind are lost."""
+    def _record_answer(self, node: int, step: str) -> None:
         for kind in ANY_STEP, step:
             self._timeouts[kind].record_answer(node)
             self._last_heard[node, kind] = time.monotonic()
+
+    def _drop_lost_requests(self, nodes: set[int], step: str, sent: float) -> None:
+        """These nodes have answered a message of the time `sent`, so their earlier ones of that kind are lost."""
         for message_id, request in list(self.requests.items()):
-            if (request.node, request.step) == (node, step) and request.sent < sent:
+            if request.node in nodes and request.step == step and request.sent < sent:
                 self.requests.pop(message_id, None)
 
 
