@@ -46,6 +46,8 @@ class Basis(TypedDict, total=False):
     """The name or partition that each Flower client of this round reports, or the examples of a rejected one."""
     units: list[str]
     """A finding for each column whose scale the claims of some sites widen, as another unit does."""
+    outside_schema: list[str]
+    """The workers without whose column summaries the nodes have agreed on the schema."""
     identical: int
     """The number of equal updates, if they are at least half of the round."""
     updates: int

@@ -102,8 +102,8 @@ class RoundAudit:
     kept_folder : the folder for `byzflow rewind`.
     time : the end of the round.
     losses, examples : claims of the clients.
-    self_reported, self_reported_medians : in an evaluation, the examples and up to three metrics that each client
-        reports, and their medians. If more than 20 clients evaluate, and more than have trained, they take turns.
+    self_reported, self_reported_medians : in an evaluation, the examples and up to 12 metrics that each client
+        reports, and their medians. Over 20 clients have three metrics, and take turns if fewer of them have trained.
     model_metrics : the result of an evaluation. In training, they are the server's own, of the model that was sent.
 
     >>> from byzflow_flower import Rejection, RoundAudit

@@ -10,6 +10,7 @@ from byzflow.verdicts.evaluations import EXAMPLES, LOSS_NAME, SCORE_NAME, Evalua
 from byzflow_flower.audit.round_audit import RoundAudit
 
 MAX_COLUMNS = 4
+MAX_COLUMNS_OF_FEW = 13  # up to MIN_KEPT_CLIENTS
 MIN_KEPT_CLIENTS = 20
 Reports = Mapping[int, Mapping[str, float]]
 
@@ -22,14 +23,22 @@ def compute_medians(reports: Reports, far_metrics: Collection[str] = ()) -> dict
             columns[name].append(value)
     common = [name for name, values in columns.items() if 2 * len(values) > len(reports)]
     common.sort(key=_rank_metric)
-    far = [name for name in common[MAX_COLUMNS:] if name in far_metrics]
-    return {name: median(columns[name]) for name in common[:MAX_COLUMNS] + far[:MAX_COLUMNS]}
+    count = MAX_COLUMNS if len(reports) > MIN_KEPT_CLIENTS else MAX_COLUMNS_OF_FEW
+    far = [name for name in common[count:] if name in far_metrics]
+    return {name: median(columns[name]) for name in common[:count] + far[:MAX_COLUMNS]}
 
 
 def _rank_metric(name: str) -> tuple[bool, bool, bool, int, str]:
     """Short names come first, since those of single classes are longer."""
     is_known = LOSS_NAME.search(name) or SCORE_NAME.search(name)
     return name != EXAMPLES, not is_comparable(name), not is_known, len(name), name
+
+
+def read_test_losses(evaluation: RoundAudit) -> dict[int, float]:
+    """Return each client's value of the first loss that most report. A Dice loss depends on the classes, so is none."""
+    losses = (name for name in evaluation.self_reported_medians if LOSS_NAME.search(name) and is_comparable(name))
+    name = next(losses, "")
+    return {node: metrics[name] for node, metrics in evaluation.self_reported.items() if name in metrics}
 
 
 def select_reports(

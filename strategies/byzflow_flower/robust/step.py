@@ -125,7 +125,8 @@ class RoundAggregator(StoredPart):
         step, record = receiver.run_round(updates, RoundFacts(number - 1, members, self.server_loss, self.needs_audit))
         rejected = rejected + list(updates.faulty.values())
         accepted = [reply for row, reply in enumerate(replies) if row not in updates.faulty]
-        if len({reply.node_id for reply in accepted}) > 2 * updates.buffer_f:  # so most of them are honest
+        self.participants.accepted = [reply.node_id for reply in accepted]
+        if len(set(self.participants.accepted)) > 2 * updates.buffer_f:  # so most of them are honest
             self.frozen_checksums = find_common_checksums(accepted)
         if options.is_first:
             self._raise_if_all_failed(len(accepted), rejected, receiver.f)

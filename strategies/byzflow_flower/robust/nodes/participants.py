@@ -52,6 +52,10 @@ class Participants(StoredPart):
     counts_listed = False
     """Whether a listed node is a member without a reply. A malicious fraction refers to all that have connected."""
     has_warned_of_growth = False
+    accepted: Sequence[int] = ()
+    """The nodes with a valid update, also with `audit=False`."""
+    test_losses: Mapping[int, float] = {}
+    """As the nodes have reported them in the latest evaluation."""
     names: Mapping[int, str] = {}
     registered_names: dict[int, str] | None = None
     """The same object as `names`, if the user has given none."""
