@@ -20,6 +20,8 @@ from byzflow.federation.round_report import RoundFile
 from byzflow.learning.trained_model import read_model_file
 from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
 from tests.ports import free_port
+from tests.sites.site_files import write_site_csv
+from tests.sites.site_runs import SiteRun
 
 RUN_SETTINGS = {
     "federation.rounds": 6, "aggregation.f": 1, "aggregation.aggregator": "momentum | trimmed_mean",
@@ -139,3 +141,37 @@ def test_a_setting_that_cannot_work_is_refused(keys, text):
 def test_a_simulation_refuses_the_keys_of_a_server(key, value):
     with pytest.raises(SpecError, match=rf"federation.{key}: .*server.*`byzflow node`"):
         build_federation(make_config({f"federation.{key}": value}), "star")
+
+
+def withdraw(folder, site):
+    return json.loads(invoke_rewind(folder, "--without", site, "--json"))
+
+
+@pytest.mark.slow
+def test_a_worker_withdraws_from_the_round_in_which_it_first_counted(tmp_path, monkeypatch):
+    monkeypatch.setattr("byzflow.federation.processes.node_process.CONNECT_GRACE_S", 0)
+    keys = {"federation.checkpoint": str(tmp_path / "run"), "federation.keep_checkpoints": True}
+    keys |= {"federation.resume": True, "model.file": str(tmp_path / "model.safetensors")}
+    run_server_and_workers(keys | {"federation.rounds": 2, "federation.quorum": 3, "federation.exclude_nodes": [2]})
+    assert withdraw(tmp_path / "run", 2)["counted_round"] is None
+    run_server_and_workers(keys | {"federation.rounds": 4, "federation.quorum": 4})
+    result = withdraw(tmp_path / "run", 2)
+    assert (result["counted_round"], result["folder"]) == (3, str(tmp_path / "run-from-2"))
+    assert keys["model.file"] in result["files"]
+    assert withdraw(tmp_path / "run", 1)["needs_new_run"]
+
+
+@pytest.mark.slow
+def test_only_a_new_run_removes_a_site_from_the_scales_of_the_schema(tmp_path):
+    files = {node: write_site_csv(tmp_path / f"{node}.csv", 80) for node in range(4)}
+    keys = f"federation.checkpoint={tmp_path / 'run'}", "federation.keep_checkpoints=true", "nodes.count=4"
+    keys += "federation.rounds=1", "model.name=softmax", "federation.exclude_nodes=[3]", "federation.quorum=3"
+    SiteRun(tmp_path, *keys, "aggregation.f=1").run(
+        {"server": "nowhere.csv"} | {node: files[node] for node in range(3)}
+    )
+    result = withdraw(tmp_path / "run", 0)
+    assert (result["counted_round"], result["folder"], result["needs_new_run"]) == (0, None, True)
+    assert str(tmp_path / "run" / "federation.safetensors.kept" / "000000.safetensors") in result["files"]
+    later = "federation.resume=true", "federation.rounds=2", "federation.exclude_nodes=[]", "federation.quorum=4"
+    SiteRun(tmp_path, *keys, "aggregation.f=1", *later).run({"server": "nowhere.csv", **files})
+    assert withdraw(tmp_path / "run", 3)["round"] == 1
