@@ -53,11 +53,11 @@ from byzflow.records.record import RoundRecord
 from byzflow.registry.auto import list_server_state, skip_filters
 from byzflow.registry.plugins import is_built_in
 from byzflow.registry.policies import describe_change
+from byzflow.rows import MAX_MAGNITUDE
 from byzflow.verdicts.hosts import RoundHost
 
 if TYPE_CHECKING:
-    from byzflow.aggregation.contributions.sums import Sums
-    from byzflow.aggregation.contributions.tracing import Contributions
+    from byzflow.aggregation.contributions import Part, Sums
 
 FEDERATION = RoundHost()
 CONTRIBUTIONS = "contributions"
@@ -152,9 +152,9 @@ class Receiver(StoredPart):
         self.contributions = contributions
         self.sums: Sums | None = None
         if contributions:
-            from byzflow.aggregation.contributions import sums
+            from byzflow.aggregation.contributions import Sums
 
-            self.sums = sums.Sums()
+            self.sums = Sums()
         self.state: dict[str, Any] = {}
         self.log = ReceiverLog(host, format_line, is_silent)
         self.neighbours = NeighbourMonitor() if is_peer else None
@@ -164,7 +164,8 @@ class Receiver(StoredPart):
         self._has_loss = False
         self.needs_audit = True
         self._own_state: dict[str, Any] | None = None
-        self._parts: list[tuple[Any, Aggregation, Sequence[int]]] = []  # this round's calls, until `sums` has them
+        self._parts: list[Part] = []  # this round's calls, until `sums` has them
+        self._senders: Sequence[Any] = ()
         self._max_faulty = 0  # of all members, if the aggregator judges this round as a sample of them
 
     @classmethod
@@ -210,13 +211,14 @@ class Receiver(StoredPart):
         self.raised_f = 0
         statistics = RunningStatistics(self.view, updates)
         self._parts = []
+        self._senders = updates.senders
         try:
             result = self._aggregate(updates, statistics, facts.server_loss)
         except (NotEnoughSenders, RowsError) as error:
             return None, self.skip_round(updates, facts, error)
         divisors = self._undo_overshoot(result, updates.origin)
         if self.sums is not None:
-            self.sums.book_round(updates, self._parts, result.value, divisors, self.operator)
+            self.sums.book_round(self._parts, updates.start, result.value, divisors, self.operator)
         _record_rejections(updates, result.rejected)
         accepted = [row for row in range(len(updates.senders)) if row not in result.rejected]
         exclusions = self._store_state(result.state, updates.senders)
@@ -320,7 +322,7 @@ class Receiver(StoredPart):
                 error.args = (str(error).replace(SERVER_LOSS, self.host.loss_option),)
             raise
         if self.sums is not None:
-            self._parts.append((rows, result, indices or range(rows.n)))
+            self._parts.append((rows, result, [self._senders[index] for index in indices or range(rows.n)]))
         return result
 
     def _undo_overshoot(self, result: Aggregation, origin: Arrays) -> dict[Any, float]:
@@ -479,13 +481,6 @@ class Receiver(StoredPart):
         state["auto_rule"] = "" if self.rule is None else self.rule.policy.rule
         return state | {"memory": pack_tables(self.share_state())} | self.store_sums()
 
-    def open_contributions(self) -> Contributions:
-        if self.sums is None:
-            raise AttributeError("this run keeps no contributions: pass contributions=True before training")
-        from byzflow.aggregation.contributions.tracing import Contributions
-
-        return Contributions(self.sums)
-
     def store_sums(self) -> dict[str, Any]:
         """Return the entry of a stored state for the contributions, if there are any."""
         return {} if self.sums is None else {CONTRIBUTIONS: self.sums.state_dict()}
@@ -532,7 +527,8 @@ def _estimate_model_norm(updates: RoundUpdates) -> float:
     if not size:
         return 0.0
     sample, _ = sample_updates([weights])
-    return math.hypot(*sample[np.isfinite(sample)].tolist()) * math.sqrt(size / sample.size)
+    values = sample[np.isfinite(sample)].astype(np.float64).clip(-MAX_MAGNITUDE, MAX_MAGNITUDE)
+    return math.sqrt(values @ values * size / sample.size)
 
 
 def _sum_by_sender(senders: Sequence[Any], values: Tensor | None, rows: Sequence[int]) -> dict[Any, float]:
