@@ -34,8 +34,10 @@ def observe_replies(origin: SentModel, replies: Sequence[Reply], participants: P
     if isinstance(participants.sizes, NodeSizes):
         sizes = participants.list_declared_sizes(senders) or sizes
     losses = [read_loss(reply) for reply in compared]
+    reported = participants.test_losses
+    test_losses = [reported.get(node, math.nan) for node in senders] if reported else []
     view_rows = partial(origin.view_updates, models, parts[indices])
-    return Observation(senders, sample, view_rows, sizes[: len(senders)], losses, sampled_models)
+    return Observation(senders, sample, view_rows, sizes[: len(senders)], losses, sampled_models, test_losses)
 
 
 def read_loss(reply: Reply) -> float:
