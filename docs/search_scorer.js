@@ -3,6 +3,7 @@
 {
   // What people search for on each page, beyond its title.
   const KEYWORDS = {
+    after_the_run: "backdoor trace attribution unlearning forget withdraw remove contribution",
     api: "python arguments parameters class function signature exception",
     choose: "which should use defense best recommended default auto vs set parameter unknown minimum number many fraction percentage tolerate byzantine clients krum median",
     cli: "terminal flags options exit code slurm hpc",
