@@ -11,11 +11,11 @@ from byzflow.common.arrays.flat_arrays import FlatArrays
 from byzflow.engine import kernels
 from byzflow.engine.passes import compute_gram_diagonal, compute_inner_products, materialize_rows, reduce_columns
 from byzflow.engine.row_table import iter_row_tables
-from byzflow.engine.stack import run_stack
 from byzflow.errors import RowsError
 from byzflow.ranks import make_median_rule
 from byzflow.rows import Mixed, Rows, Shifted
 from tests.core.kernel_settings import list_rank_rules, use_torch_threads
+from tests.operators.stacks import run_problems
 
 pytestmark = pytest.mark.skipif(kernels.load_library() is None, reason="no compiled kernels here")
 parametrize_half_dtypes = pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
@@ -109,7 +109,7 @@ def test_a_centre_keeps_its_precision_beside_rows_of_16_bits(dtype, forbidden_ti
 @pytest.mark.parametrize("d", [70, 900])
 def test_a_stack_of_16_bits_gives_the_results_of_single_calls(spec, d, dtype) -> None:
     operator, x = byzflow.parse(spec, f=1), draw_rows(15, d, dtype).view(3, 5, d)
-    assert torch.equal(run_stack(operator, x).values, torch.stack([operator(problem) for problem in x]))
+    assert torch.equal(run_problems(operator, x).values, torch.stack([operator(problem) for problem in x]))
 
 
 @pytest.mark.parametrize("spec", ["arc | caf", "median", "nnm | trimmed_mean", "cge"])

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 import byzflow
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.engine import kernels, model_clamping
-from byzflow.engine.stack import run_stack
 from byzflow.errors import ExtraError, SpecError
 from tests.operators.adam_updates import concentrate_first_update, draw_adam_updates
+from tests.operators.stacks import run_problems
 
 RULE = byzflow.parse("clamped_gossip(f=1)")
 
@@ -68,7 +68,7 @@ def test_the_result_is_no_longer_than_the_longest_honest_model(seed, f, more, le
     honest = models[:-f]
     models[-f:] = start + length * (honest - start).norm(dim=1).max() * start / start.norm()
     rule = byzflow.parse("clamped_gossip", f=f)
-    for result in rule(models, round_start=start), run_stack(rule, models[None], round_start=start[None]).values[0]:
+    for result in rule(models, round_start=start), run_problems(rule, models[None], round_start=start[None]).values[0]:
         assert result.norm() <= honest.norm(dim=1).max() * (1 + 1e-12)
 
 
@@ -86,7 +86,7 @@ def test_a_stack_gives_the_results_of_single_calls_on_both_paths(d, ranks_values
             patch.setattr(type(RULE), "run", None)  # no problem may run alone
         if not ranks_values:
             patch.delattr(model_clamping, "_sum_stack")
-        stack = run_stack(RULE, models, weights=weights, round_start=starts)
+        stack = run_problems(RULE, models, weights=weights, round_start=starts)
     assert not stack.errors
     monkeypatch.setattr(kernels, "load_library", lambda: None)
     for k in range(3):
@@ -99,7 +99,7 @@ def test_a_stack_gives_the_results_of_single_calls_on_both_paths(d, ranks_values
 @pytest.mark.parametrize("wrong", [torch.zeros(3), torch.full((300,), torch.nan)])
 def test_a_wrong_start_is_an_error_of_its_own_problem(wrong):
     start, models = draw_models(5)
-    result = run_stack(RULE, models.expand(2, -1, -1), round_start=[start, wrong.double()])
+    result = run_problems(RULE, models.expand(2, -1, -1), round_start=[start, wrong.double()])
     assert list(result.errors) == [1]
     assert "round_start" in str(result.errors[1])
     torch.testing.assert_close(result.values[0], RULE(models, round_start=start))

@@ -15,12 +15,12 @@ from byzflow.actors import ActorPool, ActorPoolConfig
 from byzflow.actors.tiles import aggregate_over
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.participation import aggregate_round
-from byzflow.engine.stack import run_stack
 from byzflow.errors import ExtraError, RowsError
 from byzflow.gram import Gram
 from byzflow.operators import Mixing
 from byzflow.testing import check_operator
 from tests.operators.example_plugins import MeanWithoutExcluded, MeanWithoutLastOutlier, TrustWeightedMean
+from tests.operators.stacks import run_problems
 
 NAN = torch.nan
 
@@ -76,10 +76,12 @@ def test_a_stack_and_workers_give_the_same() -> None:
         [[k % 7, (k + 3) % 7] for k in range(6)],
     )
     for operator, extras in ((TrustWeightedMean(), {"trust": trust}), (MeanWithoutExcluded(), {"excluded": excluded})):
-        result = run_stack(operator, x, **extras)
-        assert not result.errors
-        for k, rows in enumerate(x):
-            torch.testing.assert_close(result.values[k], operator(rows, **{name: v[k] for name, v in extras.items()}))
+        for problems in x, x.nan_to_num(0.0, 0.0):  # only finite ones run as a stack
+            result = run_problems(operator, problems, **extras)
+            assert not result.errors
+            for k, rows in enumerate(problems):
+                own_extras = {name: values[k] for name, values in extras.items()}
+                torch.testing.assert_close(result.values[k], operator(rows, **own_extras))
 
     async def aggregate_on_workers() -> Tensor:
         async with ActorPool([ActorPoolConfig("thread:", 2)]) as pool:

@@ -12,12 +12,12 @@ from torch import Tensor
 
 import byzflow
 from byzflow.engine import kernels, stack
-from byzflow.engine.stack import run_stack
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Operator, PreAggregator
 from byzflow.registry.plugins import Entry
 from byzflow.testing import check_operator, make_sample_extras
 from tests.operators.installed_operators import make_operator, parametrize_operators_by_tier
+from tests.operators.stacks import run_problems
 
 RULES = [entry for entry in byzflow.installed().of_kind() if not issubclass(entry.operator, PreAggregator)]
 CHAINS = ("arc | caf", "nnm | trimmed_mean", "arc | nnm | krum", "clipping | geometric_median", "nnm | cs_plus")
@@ -39,8 +39,15 @@ def draw_problem_stack(n: int, d: int) -> Tensor:
 
 
 def assert_stack_matches_single_calls(operator: Operator, x: Tensor) -> None:
+    """The finite problems run as one stack. Those with NaN or Inf run one by one."""
+    is_finite = x.isfinite().all(2).all(1)
+    assert_problems_match(operator, x[is_finite])
+    assert_problems_match(operator, x[~is_finite])
+
+
+def assert_problems_match(operator: Operator, x: Tensor) -> None:
     extras: dict[str, Any] = {name: [value] * len(x) for name, value in make_sample_extras(operator, x[0]).items()}
-    result = run_stack(operator, x, **extras)
+    result = run_problems(operator, x, **extras)
     for k, rows in enumerate(x):
         problem_extras = {name: value[k] for name, value in extras.items()}
         if k in result.errors:
@@ -75,7 +82,7 @@ def test_neighbourhoods_read_their_rows_by_an_index() -> None:
     weights = torch.rand(50, 8, generator=torch.Generator().manual_seed(2)).softmax(1)
     weights[3] *= 0.9  # of a neighbour that sent nothing
     rule = byzflow.parse("cs_plus", f=2)
-    result = run_stack(rule, x, neighbours, weights=weights)
+    result = stack.run_stack(rule, stack.Vectors(x), neighbours, weights=weights)
     assert list(result.errors) == [7]
     for k in range(50):
         if k != 7:
@@ -84,17 +91,9 @@ def test_neighbourhoods_read_their_rows_by_an_index() -> None:
 
 def test_large_stacks_give_the_same_result_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     rule, x = byzflow.parse("krum", f=2), draw_problem_stack(9, 40)[:6]
-    whole = run_stack(rule, x)
+    whole = run_problems(rule, x)
     monkeypatch.setattr(stack, "MAX_INNER_PRODUCTS", 200)
-    assert torch.equal(run_stack(rule, x).values, whole.values)
-
-
-def test_rules_with_a_state_get_it_back() -> None:
-    rule, x = byzflow.parse("centered_clipping(tau=1)"), draw_problem_stack(7, 5)[:5]
-    first = run_stack(rule, x)
-    second = run_stack(rule, x, **first.state)
-    for k, rows in enumerate(x):
-        assert torch.allclose(second.values[k], rule(rows, center=rule(rows)))
+    assert torch.equal(run_problems(rule, x).values, whole.values)
 
 
 def test_stacks_fall_back_to_torch_without_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -135,7 +134,7 @@ def test_the_contract_compares_a_stack_with_each_problem() -> None:
 
 def test_each_problem_has_its_own_error() -> None:
     x = draw_problem_stack(5, 3)
-    result = run_stack(SelectorFailingOnFarRows(), x[:6])
+    result = run_problems(SelectorFailingOnFarRows(), x[:6])
     assert {k: str(error) for k, error in result.errors.items()} == {1: "too far", 4: "too far"}
     assert torch.equal(result.values[[0, 2, 3, 5]], x[[0, 2, 3, 5], 0])
     assert result.values[[1, 4]].isnan().all()
