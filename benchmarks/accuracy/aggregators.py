@@ -21,9 +21,9 @@ from byzflow.benchmark.drawn import results as drawn
 from byzflow.benchmark.drawn import tables as drawn_tables
 from byzflow.benchmark.drawn.picture import draw_picture
 from byzflow.benchmark.drawn.receivers import WITHOUT_F
+from byzflow.benchmark.drawn.results import Results, write_results
 from byzflow.benchmark.drawn.runner import Figures
 from byzflow.benchmark.drawn.tasks import LIMIT_SCENARIOS, draw_tasks
-from byzflow.benchmark.results import Results, write_results
 from byzflow.benchmark.tables import format_table
 from byzflow.registry.auto import ADVISED
 

@@ -12,9 +12,8 @@ import sys
 
 from benchmarks.accuracy.presets import ROOT
 from byzflow.aggregation.rules.tolerance import Tolerance
-from byzflow.benchmark import results as stored
 from byzflow.benchmark.drawn import results as drawn
-from byzflow.benchmark.drawn.runner import Figures, run_cell
+from byzflow.benchmark.drawn.runner import run_cell
 from byzflow.benchmark.drawn.tasks import LIMIT_SCENARIOS, Task, draw_tasks
 
 FILE = ROOT / "benchmarks" / "results" / "no_arguments.jsonl"
@@ -27,14 +26,14 @@ def choose_f(task: Task) -> int | None:
     return TOLERANCE.choose_f(task.sampled or task.clients, task.clients, task.rounds)
 
 
-def add_row(results: stored.Results) -> stored.Results:
-    return results | stored.read_results(FILE, Figures)
+def add_row(results: drawn.Results) -> drawn.Results:
+    return results | drawn.read_results(FILE)
 
 
 def main() -> None:
     if sys.argv[1:]:
         sys.exit(print(__doc__))
-    runs: dict[str, stored.Runs] = {}
+    runs: dict[str, drawn.Runs] = {}
     for task in draw_tasks("server", drawn.KNOWN_SEED):
         f = choose_f(task)
         if task.scenario in LIMIT_SCENARIOS:
@@ -42,7 +41,7 @@ def main() -> None:
         print(f"{task.name}: {task.scenario}, with f={f} for {task.f} attackers", file=sys.stderr)
         cases = [case for kind in KINDS for case in drawn.list_kind_cases(task, kind)]
         runs[task.name] = {case: [run_cell(task, TOLERANCE.build_operator(f), case)] for case in cases}
-        stored.write_results(FILE, {ROW: runs})
+        drawn.write_results(FILE, {ROW: runs})
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import cache
 from typing import Any
@@ -13,19 +13,17 @@ from typing import Any
 import torch
 
 from byzflow import __version__
-from byzflow.actors.calls import task_group
 from byzflow.actors.subtask import Pool, SubTask
 from byzflow.aggregation.rules.stages import list_stages
 from byzflow.benchmark.drawn.cases import is_catalogue_attack
 from byzflow.benchmark.drawn.data import check_data
-from byzflow.benchmark.drawn.results import split_rule
+from byzflow.benchmark.drawn.results import Results, split_rule
 from byzflow.benchmark.drawn.runner import Figures, run_cell
 from byzflow.benchmark.drawn.tasks import Task, find_task
-from byzflow.benchmark.results import Results
 from byzflow.errors import DataError, NotEnoughSenders, WeakAttack, WorkerDied, format_error
 from byzflow.experiments.identity import hash_module_source, hash_settings
 from byzflow.experiments.store import Result, Run, Store
-from byzflow.experiments.trainer import await_with_grace, start_pool
+from byzflow.experiments.trainer import start_pool, train_each
 from byzflow.operators import Attack, Operator
 from byzflow.registry.plugins import GROUP, installed
 from byzflow.registry.spec import parse_aggregator, parse_attack
@@ -161,16 +159,9 @@ async def run_cells(
         await asyncio.to_thread(store.add, [_make_stored_run(cell, figures, seconds)])
         on_result(cell, figures)
 
-    async def train_in_turn(pool: Pool, pending: Iterator[Cell]) -> None:
-        for cell in pending:
-            await await_with_grace(train_and_store(pool, cell))
-
-    if not cells:
-        return
-    async with await start_pool(on, jobs, len(cells), options or {}) as pool, task_group() as group:
-        pending = iter(cells)  # one iterator for all workers: each cell is drawn once
-        for _ in range(min(pool.size, len(cells))):
-            group.create_task(train_in_turn(pool, pending))
+    if cells:
+        async with await start_pool(on, jobs, len(cells), options or {}) as pool:
+            await train_each(pool, cells, train_and_store)
 
 
 def add_cells(results: Results, finished: Mapping[Cell, Figures]) -> None:

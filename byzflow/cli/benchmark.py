@@ -21,9 +21,9 @@ from byzflow.errors import DataError, SpecError
 
 if TYPE_CHECKING:
     from byzflow.benchmark.cells import Cell
+    from byzflow.benchmark.drawn.results import Results
     from byzflow.benchmark.drawn.runner import Figures
     from byzflow.benchmark.drawn.tasks import Task
-    from byzflow.benchmark.results import Results
 
 PICTURE_SUFFIXES = (".png", ".pdf", ".svg")
 FILE = click.Path(dir_okay=False, path_type=Path)

@@ -7,7 +7,7 @@ import logging
 import re
 import time
 import warnings
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -77,24 +77,18 @@ async def run_sweep(
         await asyncio.to_thread(store.add, rows)  # it may wait for a lock, and an interrupt does not reach it there
         on_result(run, result)
 
-    async def train_pending(pool: Pool, pending: Iterator[PlannedRun]) -> None:
-        for run in pending:
-            await await_with_grace(train_and_store(pool, run))
-
     if not runs:
         return
     first = _place_on_workers(runs[0].config, on, options or {})
     device, is_remote = first.training.device, on.startswith(("ray:", "tcp:"))
     if jobs is None and not is_remote and choose_configured_device(first) != CPU:
         jobs = min(count_processors(), MAX_JOBS_ON_GPU)
-    async with await start_pool(on, jobs, len(runs), options or {}) as pool, task_group() as group:
+    async with await start_pool(on, jobs, len(runs), options or {}) as pool:
         if device is not None and on.startswith("tcp:"):  # such a worker offers nothing but training
             note(f"the other machine chooses its device ({KEY} = {device})")
         elif device is not None:
             note(await pool.run_subtask(SubTask(describe_choice, (first,), max_retries=1)))
-        pending = iter(runs)  # one iterator for all workers: each run is drawn once
-        for _ in range(min(pool.size, len(runs))):
-            group.create_task(train_pending(pool, pending))
+        await train_each(pool, runs, train_and_store)
 
 
 def _place_on_workers(config: Config, on: str, options: Mapping[str, Any]) -> Config:
@@ -106,7 +100,20 @@ def _place_on_workers(config: Config, on: str, options: Mapping[str, Any]) -> Co
     return config
 
 
-async def await_with_grace(work: Coroutine[Any, Any, T]) -> T:
+async def train_each(pool: Pool, runs: Sequence[T], train_run: Callable[[Pool, T], Coroutine[Any, Any, None]]) -> None:
+    """Call `train_run` for each run, as many at a time as the pool has workers."""
+    pending = iter(runs)  # one iterator for all workers: each run is drawn once
+
+    async def train_pending() -> None:
+        for run in pending:
+            await _await_with_grace(train_run(pool, run))
+
+    async with task_group() as group:
+        for _ in range(min(pool.size, len(runs))):
+            group.create_task(train_pending())
+
+
+async def _await_with_grace(work: Coroutine[Any, Any, T]) -> T:
     """Return the result of a coroutine, which goes on for `CANCEL_GRACE_S` seconds when this call is cancelled.
 
     It is not awaited after that: a busy worker ignores cancellation, and ends with its pool.

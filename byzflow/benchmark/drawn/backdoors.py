@@ -6,9 +6,8 @@ from collections.abc import Sequence
 from statistics import fmean
 
 from byzflow.benchmark.drawn.cases import BACKDOOR, MIDWAY, NO_ATTACK
-from byzflow.benchmark.drawn.results import describe_rule, get_figures, has_runs, list_measured
+from byzflow.benchmark.drawn.results import Results, describe_rule, get_figures, has_runs, list_measured
 from byzflow.benchmark.drawn.tasks import Task
-from byzflow.benchmark.results import Results
 from byzflow.benchmark.tables import format_table
 
 LEGEND = """\

@@ -8,9 +8,8 @@ from statistics import fmean
 from textwrap import fill
 from typing import TYPE_CHECKING
 
-from byzflow.benchmark.drawn.results import compute_gaps, describe_rule, group_tasks, list_kinds, list_measured
+from byzflow.benchmark.drawn.results import Results, compute_gaps, describe_rule, group_tasks, list_kinds, list_measured
 from byzflow.benchmark.drawn.tasks import Task
-from byzflow.benchmark.results import Results
 from byzflow.errors import DataError
 
 if TYPE_CHECKING:

@@ -24,6 +24,7 @@ from byzflow.benchmark.drawn.results import (
     OWN_DATA,
     PUBLISHED,
     WORST_SITE,
+    Results,
     compute_gaps,
     compute_score,
     describe_rule,
@@ -37,7 +38,6 @@ from byzflow.benchmark.drawn.results import (
     select_tasks,
 )
 from byzflow.benchmark.drawn.tasks import Task
-from byzflow.benchmark.results import Results
 from byzflow.benchmark.tables import format_table
 
 MIN_HARM = 3.0  # points that a fault must cost the unprotected run, to count for the verdict
