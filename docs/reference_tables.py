@@ -263,9 +263,19 @@ def format_arguments(names: str, linked: bool) -> Iterator[str]:
 
 def format_run_config(names: str, linked: bool) -> Iterator[str]:
     """Yield the keys of a Flower run-config."""
-    from byzflow_flower.robust.run_config import describe_keys
+    from byzflow_flower.robust.run_config import OPTIONS
 
-    yield from describe_keys()
+    lines = []
+    for option in OPTIONS:
+        if option.keys:
+            line = f"* `{'`, `'.join(reversed(option.keys))}`: {option.description}"
+            if option.empty_is_unset:
+                empty = '""' if str in option.kinds else "0"
+                line += f"; `{empty}` leaves it unset"
+            lines.append(f"{line}.")
+    yield "\n".join(lines)
+    others = ", ".join(f"`{option.argument}`" for option in OPTIONS if not option.keys)
+    yield f"Pass the other arguments to `from_run_config` in Python: {others}."
 
 
 def fill_parts(page: str, linked: bool = False) -> str:

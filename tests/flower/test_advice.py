@@ -228,7 +228,6 @@ def test_the_table_has_each_argument_and_each_key_takes_the_prefix():
     assert len(bare) == 10
     for key, value in bare.items():
         assert read_options({f"robust-{key}": value}) == read_options({key: value}) == {key.replace("-", "_"): value}
-        assert f"* `robust-{key}`, `{key}`: " in describe_keys()[0]
 
 
 @pytest.mark.parametrize(

@@ -185,7 +185,7 @@ def test_a_minimum_that_f_departures_would_break_is_warned_of(minimum, is_warned
 @pytest.mark.parametrize(("clients", "advice"), [(6, "set f=2,"), (5, "set f=2,"), (4, "set f=1,")])
 def test_too_few_clients_get_the_largest_f_that_they_support(clients, advice):
     with pytest.raises(TooFewClients, match=advice):
-        RoundSettings("median", 3).check_enough_clients(clients, clients, rounds=1)
+        RoundSettings("median", 3).check_enough_clients(clients, clients, 1, Sampling.of_training(FedAvg()))
 
 
 def test_the_default_fraction_is_a_fifth():
@@ -280,9 +280,9 @@ def test_a_flower_without_a_needed_name_is_refused_at_once(monkeypatch):
 
 
 def test_enough_clients_must_also_fit_the_other_parameters_of_the_rule():
-    RoundSettings("multi_krum(m=5)", 1).check_enough_clients(6, 6, rounds=1)
+    RoundSettings("multi_krum(m=5)", 1).check_enough_clients(6, 6, 1, Sampling.of_training(FedAvg()))
     with pytest.raises(SpecError, match="averages 5 updates"):
-        RoundSettings("multi_krum(m=5)", 1).check_enough_clients(5, 5, rounds=1)
+        RoundSettings("multi_krum(m=5)", 1).check_enough_clients(5, 5, 1, Sampling.of_training(FedAvg()))
 
 
 def test_the_noise_is_the_multiplier_times_the_clipping_norm_over_the_sampled_clients(monkeypatch):

@@ -67,7 +67,7 @@ class RoundSettings(Tolerance):
         f = self.choose_f(max(1, sampled), max(1, connected), rounds)
         return count_required_participants(*self.choose_operator(f))
 
-    def check_enough_clients(self, sampled: int, connected: int, rounds: int, sampling: Sampling | None = None) -> None:
+    def check_enough_clients(self, sampled: int, connected: int, rounds: int, sampling: Sampling) -> None:
         """Raise TooFewClients, with the next step, if a round has too few clients for the aggregator."""
         f = self.choose_f(sampled, connected, rounds)
         operator = self.build_operator(f)
@@ -84,7 +84,7 @@ class RoundSettings(Tolerance):
             )
         else:
             problem = f"a round has {sampled} clients, {operator} needs {needed}"
-        advice = self.advise_on_sample(sampling or Sampling.of_training(FedAvg()), sampled, connected, rounds)
+        advice = self.advise_on_sample(sampling, sampled, connected, rounds)
         raise TooFewClients(str(operator), needed, sampled, f"{problem}: {advice}")
 
     def advise_on_sample(self, sampling: Sampling, sampled: int, connected: int, rounds: int) -> str:

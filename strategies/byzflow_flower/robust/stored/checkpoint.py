@@ -37,14 +37,6 @@ Evaluate = Callable[[int, ArrayRecord], MetricRecord | None]
 EARLIER_MODEL = "earlier_model_sha256"  # of the model file, when the checkpoint was written
 
 
-class AttackingGrid(Protocol):
-    """A grid with simulated attackers, whose memory belongs into the checkpoint."""
-
-    def _get_attack_state(self) -> Mapping[str, Any]: ...
-
-    def _set_attack_state(self, state: Mapping[str, Any]) -> None: ...
-
-
 def prepare_checkpoint_file(folder: str | Path) -> Path:
     """Create the folder and return the checkpoint's absolute path. Raises CheckpointError before the run starts."""
     path = Path(folder).absolute()
@@ -68,9 +60,9 @@ class _ModelFile:
             if sha256 == saved.get(EARLIER_MODEL) or (saved and content == encode_global_model(saved["model"])):
                 self.sha256 = sha256
 
-    def write(self, model: ArrayRecord) -> None:
+    def write(self, arrays: Mapping[str, Any]) -> None:
         """Raises NotWritten."""
-        content = encode_global_model({name: array.numpy() for name, array in model.items()})
+        content = encode_global_model(arrays)
         try:
             if not self.sha256 and self._path.is_file():
                 keep_earlier_result(self._path)
@@ -118,7 +110,7 @@ class ResumableRun(Strategy):
         self._metrics = StoredMetrics(folder.history)
         self._discarded_rounds: int | None = 0  # None in a run that began without this count
         self._attributes: Mapping[str, Mapping[str, Any]] = {}  # of the strategies, as the checkpoint has them
-        self._attacking_grid: AttackingGrid | None = None
+        self._attacking_grid: Any = None  # the memory of its simulated attackers belongs into the checkpoint
         self._attack_state: Mapping[str, Any] = {}  # as the checkpoint has it
         self._save_failure = WarnOnce(logger.warning)
         self._model_checked = False
@@ -173,9 +165,8 @@ class ResumableRun(Strategy):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        is_attacking = hasattr(grid, "_get_attack_state")  # from Python 3.12 on, isinstance misses a proxy
-        if self._attacking_grid is None and is_attacking:
-            self._attacking_grid = cast(AttackingGrid, grid)
+        if self._attacking_grid is None and hasattr(grid, "_get_attack_state"):
+            self._attacking_grid = grid
             if self._attack_state:
                 self._attacking_grid._set_attack_state(self._attack_state)
         self._settings.record_config(config)
@@ -248,7 +239,7 @@ class ResumableRun(Strategy):
         if not self.model:  # a strategy's own loop may have called no step
             return
         with self._save_failure.catch():
-            self._model_file.write(self.model)
+            self._model_file.write({name: array.numpy() for name, array in self.model.items()})
             self._trail.record_model(self._model_file.sha256)
 
     def close(self) -> None:
@@ -273,9 +264,10 @@ class ResumableRun(Strategy):
 
     def _save_round(self, server_round: int) -> None:
         """Write the checkpoint, and then the model. A failure is a warning, unless it loses spent privacy."""
+        arrays = {name: array.numpy() for name, array in self.model.items()}
         state = {
             "rounds": server_round,
-            "model": {name: array.numpy() for name, array in self.model.items()},
+            "model": arrays,
             "strategy": {str(index): state.collect_changes() for index, state in enumerate(self._states)},
             "kept": {"nodes": self._run.nodes.get_state(), "memory": self._run.collect_state()},
             ACCOUNTANT: None if self._noise is None else self._noise.dump_accountant(),
@@ -295,7 +287,7 @@ class ResumableRun(Strategy):
         if self._noise is None:
             with self._save_failure.catch(CheckpointError):
                 self._folder.save(state, self._metrics.store)
-                self._model_file.write(self.model)
+                self._model_file.write(arrays)
             return
         try:
             self._folder.save(state, self._metrics.store)
@@ -305,7 +297,7 @@ class ResumableRun(Strategy):
                 f"epsilon. Fix this and start the run again: {error}"
             ) from None
         with self._save_failure.catch():
-            self._model_file.write(self.model)
+            self._model_file.write(arrays)
 
     def _restore_strategies(self) -> None:
         """Set the attributes of the strategies as they were after the last finished round."""
