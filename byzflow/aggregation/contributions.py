@@ -185,7 +185,7 @@ def _list_terms(result: Aggregation, accepted: list[int], arrays: int) -> Floats
     return terms
 
 
-def _is_changed(change: Leaf, rows: Shifted, leaf: int, terms: Floats) -> bool:
+def _is_changed(change: Any, rows: Shifted, leaf: int, terms: Floats) -> bool:
     """Return whether an update has caused the largest change of an array. A sum of models has rounding errors too."""
     if not change.any():
         return False
@@ -222,7 +222,7 @@ def _add_compiled(
     kernel = library.candidate[torch.float32]
 
     def add_part(start: int, stop: int) -> None:
-        for row in np.flatnonzero(rules[..., 1].any(1)):
+        for row in np.flatnonzero(rules[..., 1].any(1)).tolist():
             pair = addresses[:, [row, -1]].tobytes()  # the last one is the origin
             source = pair, lengths.tobytes(), bytes([table.kinds[row], table.kinds[-1]]), 2
             targets = (sums[row].ctypes.data + byte_offsets).tobytes()
