@@ -13,7 +13,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 from byzflow import ByzflowError, make_verdict
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer, VirtualWorkers
-from byzflow_lightning.reducer.faults.fault_log import count_suspects
 from tests.lightning.ordinary_runs import ScaledLossNet
 from tests.lightning.rank_training import (
     build_seeded,
@@ -87,7 +86,7 @@ def fit_with_failure_pattern(pattern, failure=torch.nan, watches=False, **option
         "findings": [f"{finding.kind} {finding.participant[:6]}" for finding in verdict.findings],
         "text": str(verdict),
         "suspects in the file": len(make_verdict(file).suspects) if file.exists() else 0,
-        "suspects in the logger": count_suspects(robust.reducer.fault_log),
+        "suspects in the logger": len(robust.reducer.fault_log.training.suspects),
     }
 
 

@@ -457,7 +457,7 @@ def summarize_verdict(tool):
         return {}
     verdict = byzflow.make_verdict(tool)
     findings = [[int(finding.participant.split()[1]), finding.kind] for finding in verdict.findings]
-    suspects = fault_logs.count_suspects(getattr(tool, "reducer", tool).fault_log)
+    suspects = len(getattr(tool, "reducer", tool).fault_log.training.suspects)
     return {"findings": findings, "suspects": suspects, "verdict": str(verdict)}
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from byzflow_lightning import internals
-from byzflow_lightning.reducer.faults.fault_log import count_clipped, count_suspects, count_unusual, log_verdict
+from byzflow_lightning.reducer.faults.fault_log import count_unusual, log_verdict
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 from byzflow_lightning.reducer.step_audit import DATA_ENDED, Record, StepAudit, count_excused
 
@@ -34,7 +34,7 @@ class AuditLogger:
         """
         module, trainer = self.module, self.module.trainer
         fault_log = self.reducer.fault_log
-        suspects = count_suspects(fault_log)
+        suspects = len(fault_log.training.suspects)
         unusual = count_unusual(fault_log)
         has_changed = (suspects, unusual) != (self._counts or (0, 0))
         if has_changed or self._counts is None:  # from the first step: EarlyStopping hangs if only rank 0 has a metric
@@ -56,7 +56,7 @@ class AuditLogger:
         values |= {f"{prefix}rejected": rejected, f"{prefix}suspects": suspects, "robust/unusual": unusual}
         record = self.reducer.record  # loggers miss most single steps
         values["robust/rejected_total"] = record.rejected.total() - count_excused(record, DATA_ENDED).total()
-        values["robust/clipped_total"] = count_clipped(fault_log)
+        values["robust/clipped_total"] = fault_log.training.clipped_steps.total()
         # Lightning would send each number to the device and back, with two waits.
         tensors = {name: torch.tensor(float(value), device="cpu") for name, value in values.items()}
         with internals.log_as_training_step(module):

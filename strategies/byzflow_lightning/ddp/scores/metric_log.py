@@ -8,7 +8,7 @@ from logging import getLogger
 from typing import Any
 
 from byzflow.verdicts.evaluations import ScoreGaps
-from byzflow_lightning.reducer.faults.fault_log import FaultLog, note_metric_gaps
+from byzflow_lightning.reducer.faults.fault_log import FaultLog
 
 log = getLogger("byzflow_lightning")
 
@@ -41,7 +41,7 @@ class MetricLog:
         line = self._gaps.add(self._reports)
         self._reports.clear()
         if self._trainer.state.fn == "fit":
-            note_metric_gaps(self._fault_log, self._gaps.describe())
+            self._fault_log.training.metric_gaps = self._gaps.describe()
         else:  # a test has one evaluation, and no verdict
             line = self._gaps.describe()
         if line:

@@ -41,7 +41,7 @@ class Reporter:
         self._slow_ranks.add_posts({rank: post.windows for rank, post in posts.items()})
         for rank in sorted(self._slow_ranks.delays.keys() - known)[:MAX_NAMES]:
             log.warning("%s", self._slow_ranks.delays[rank])
-        faults.note_delays(self._fault_log, list(self._slow_ranks.delays.values()))
+        self._fault_log.training.delays = list(self._slow_ranks.delays.values())
 
     def report(self, event: str, missing: dict[int, str], silent: list[int], is_final: bool) -> None:
         """Log an event with the evidence against each missing rank. If it `is_final`, these ranks get a fault."""

@@ -7,7 +7,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import deepcopy
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from logging import getLogger
 from operator import add, sub
@@ -74,6 +74,31 @@ MAX_DELAYS = 2
 TWO_RANKS = "Two ranks have no majority, so wrong labels or wrongly scaled inputs can go unnoticed: use three or more."
 
 
+@dataclass
+class Training:
+    """What the verdict knows of one training. Only the rank that writes knows the faults."""
+
+    earlier_record: Record | None = None  # of the trainings before this one
+    resumed_step: int | None = None  # that of the first backward pass
+    faults: tuple[Fault, ...] = ()  # the first and the last report of each rank and kind
+    # By rank and kind: the last step, and the steps since a quiet time
+    episodes: dict[tuple[int, str], tuple[int, int]] = field(default_factory=dict)
+    suspects: dict[int, int] = field(default_factory=dict)  # the step of each recent fault, by rank
+    clipped_steps: Counter[int] = field(default_factory=Counter)  # by rank
+    skip_reasons: set[str] = field(default_factory=set)
+    failures: dict[str, FailureCounts] = field(default_factory=dict)  # the recent ones, by cause
+    common_failure: str = ""  # the evidence of the last failure that all ranks had
+    common_rejections: Counter[int] = field(default_factory=Counter)  # the steps that such failures explain, by rank
+    replica_differences: dict[str, str] = field(default_factory=dict)  # not repaired, by their check's key; or ""
+    replay_coverage: ReplayCoverage | None = None
+    delays: Sequence[str] = ()  # a sentence for each slow rank
+    metric_gaps: str = ""  # a remark on the ranks whose metrics lie far from the others'
+    ending: str = ""  # the error that ended this training
+    loaded_record: Record | None = None  # of this training's steps before a resume
+    loaded_devices: Mapping[int, str] | None = None  # of a loaded state, by rank, until the training goes on
+    loaded_exclusions: dict[int, Fault] = field(default_factory=dict)  # by rank, until the aggregator repeats them
+
+
 class FaultLog:
     """Reports faults with their step, host and device. The first rank of the attached groups writes.
 
@@ -85,37 +110,19 @@ class FaultLog:
     trainer : the Trainer that runs, if any. It gives the step and the log folder.
     """
 
-    _faults: tuple[Fault, ...] = ()  # the first and the last report of each rank and kind
-    _suspects: Mapping[int, int] = {}  # rank -> the step of its last fault
-    _resumed_step: int | None = None  # that of the first backward pass
-    _earlier_record: Record | None = None  # of the trainings before this one
-    _loaded_record: Record | None = None  # of this training's steps before a resume
-    _loaded_devices: Mapping[int, str] | None = None  # of a loaded state, by rank, until the training goes on
-    _clipped_steps: Mapping[int, int] = {}  # by rank
-    _skip_reasons: frozenset[str] = frozenset()
-    _delays: Sequence[str] = ()  # a sentence for each slow rank
-    _metric_gaps = ""  # a remark on the ranks whose metrics lie far from the others'
-    _ending = ""  # the error that ended this training
-    _spawned_verdict: Verdict | None = None  # in a process that only spawns the ranks, or in a copy
-    _uuids: Mapping[int, str] = {}  # of the GPUs, by rank: under SLURM, each task calls its own cuda:0
-    _replay_coverage: ReplayCoverage | None = None
-    _failures: Mapping[str, FailureCounts] = {}  # the recent ones, by cause
-    _common_failure = ""  # the evidence of the last failure that all ranks had
-    _common_rejections: Mapping[int, int] = {}  # the steps that such failures explain, by rank
-    _replica_differences: Mapping[str, str] = {}  # those that are not repaired, by the key of their check
-
     def __init__(self, file: str | os.PathLike[str] | None = None) -> None:
         if file is not None and (not isinstance(file, str | os.PathLike) or not os.fspath(file) or "://" in str(file)):
             raise SpecError(f"audit_file must be the path of a local file, got {file!r}")
         self.file = None if file is None else Path(file).absolute()
         self.trainer: Any = None
+        self.training = Training()
         self._counter: StepCounter | None = None  # from `attach` on: a process that spawns the ranks pickles this log
         self._first_step = self._rank = 0
         self._device = torch.device("cpu")
         self._places: dict[int, tuple[str, str]] = {}  # rank -> host and device
         self._counts: Counter[tuple[int, str]] = Counter()
-        self._episodes: dict[tuple[int, str], tuple[int, int]] = {}  # the last step, and the steps since a quiet time
-        self._loaded_exclusions: dict[int, Fault] = {}  # by rank, until the aggregator repeats them
+        self._uuids: dict[int, str] = {}  # of the GPUs, by rank: under SLURM, each task calls its own cuda:0
+        self._spawned_verdict: Verdict | None = None  # in a process that only spawns the ranks, or in a copy
         self._file_notice = ""
 
     @property
@@ -148,7 +155,7 @@ class FaultLog:
         texts = [socket.gethostname(), str(device), error, read_device_uuid(device)]
         claims = gather_texts(texts, MAX_NAME_BYTES, group, device)
         self._places |= {rank: (host, name) for rank, (host, name, *_) in zip(ranks, claims, strict=True)}
-        self._uuids = dict(self._uuids) | {rank: uuid for rank, (*_, uuid) in zip(ranks, claims, strict=True)}
+        self._uuids |= {rank: uuid for rank, (*_, uuid) in zip(ranks, claims, strict=True)}
         if self.file is not None and (error := claims[0][2]):
             raise SpecError(f"audit_file={str(self.file)!r} cannot be written: {error}; name another file")
 
@@ -156,13 +163,13 @@ class FaultLog:
         """Note a backward pass, by which a loop without an optimizer counts its steps."""
         if self._counter is not None:
             self._counter.note_backward()
-        if self._resumed_step is None:
-            self._resumed_step = self.step
-        self._failures = {
-            cause: counts for cause, counts in self._failures.items() if self.step - counts.last_step <= QUIET_STEPS
-        }
-        for rank in [rank for rank, step in self._suspects.items() if self.step - step > QUIET_STEPS]:
-            self._suspects = {other: step for other, step in self._suspects.items() if other != rank}
+        training = self.training
+        if training.resumed_step is None:
+            training.resumed_step = self.step
+        for cause in [cause for cause, seen in training.failures.items() if self.step - seen.last_step > QUIET_STEPS]:
+            del training.failures[cause]
+        for rank in [rank for rank, step in training.suspects.items() if self.step - step > QUIET_STEPS]:
+            del training.suspects[rank]
             log.warning("step %d: rank %d is no longer suspect: no fault in %d steps", self.step, rank, QUIET_STEPS)
 
     def report(self, rank: int, kind: str, evidence: str, advice: str, *, step: int | None = None) -> None:
@@ -173,8 +180,8 @@ class FaultLog:
         """
         if not self.is_writer:
             return
-        if kind == EXCLUDED and rank in self._loaded_exclusions:  # the new log shows it, but it is no new fault
-            fault = self._loaded_exclusions.pop(rank)
+        if kind == EXCLUDED and rank in self.training.loaded_exclusions:  # the new log shows it, but it is no new fault
+            fault = self.training.loaded_exclusions.pop(rank)
             keep_suspect(self, rank)
             evidence = sanitize_line(evidence, MAX_TEXT_CHARS)
             self._publish_fault(msgspec.structs.replace(fault, time=_format_now(), step=self.step, evidence=evidence))
@@ -199,18 +206,18 @@ class FaultLog:
     def _write_fault(
         self, rank: int, kind: str, evidence: str, advice: str, step: int, path: Path | None = None
     ) -> None:
-        if kind == NONFINITE and kind in self._failures and rank in self._failures[kind].alike:
+        if kind == NONFINITE and kind in self.training.failures and rank in self.training.failures[kind].alike:
             return
-        last_step, repeats = self._episodes.get((rank, kind), (-1, 0))
+        last_step, repeats = self.training.episodes.get((rank, kind), (-1, 0))
         if step == last_step or step < last_step <= self.step:  # on a GPU, `RankWatch` reports some steps late
             return
         repeats = repeats + 1 if 0 < step - last_step <= QUIET_STEPS else 1
-        self._episodes[rank, kind] = step, repeats
+        self.training.episodes[rank, kind] = step, repeats
         self._counts[rank, kind] += 1
         if kind == RETURNED:
-            self._suspects = {other: last for other, last in self._suspects.items() if other != rank}
+            self.training.suspects.pop(rank, None)
         elif kind not in HARMLESS_KINDS:
-            self._suspects = {**self._suspects, rank: step}
+            self.training.suspects[rank] = step
         is_early_change = kind in (EXCLUDED, RETURNED) and repeats < MAX_LOGGED_CHANGES
         if repeats.bit_count() != 1 and not is_early_change:
             return
@@ -229,8 +236,8 @@ class FaultLog:
             evidence=evidence,
             advice=sanitize_line(advice, MAX_TEXT_CHARS),
         )
-        earlier = [other for other in self._faults if (other.rank, other.kind) == (rank, kind)]
-        self._faults = (*(other for other in self._faults if other not in earlier[1:]), fault)
+        earlier = [other for other in self.training.faults if (other.rank, other.kind) == (rank, kind)]
+        self.training.faults = (*(other for other in self.training.faults if other not in earlier[1:]), fault)
         self._publish_fault(fault, path)
 
     def _publish_fault(self, fault: Fault, path: Path | None = None) -> None:
@@ -271,23 +278,10 @@ def report_lost_rank(fault_log: FaultLog, rank: int, evidence: str, path: Path) 
     fault_log._write_fault(rank, LOST, evidence, CHECK_HOST, fault_log.step, path)
 
 
-def note_delays(fault_log: FaultLog, delays: Sequence[str]) -> None:
-    fault_log._delays = delays
-
-
-def note_metric_gaps(fault_log: FaultLog, remark: str) -> None:
-    fault_log._metric_gaps = remark
-
-
-def count_suspects(fault_log: FaultLog) -> int:
-    """Return the number of ranks with a recent fault. Only the rank that writes knows them."""
-    return len(fault_log._suspects)
-
-
 def count_unusual(fault_log: FaultLog) -> int:
     """Return the number of ranks that have recently differed, and are no suspects."""
-    recent = [key for key, (step, _) in fault_log._episodes.items() if fault_log.step - step <= QUIET_STEPS]
-    return len({rank for rank, kind in recent if kind in (DIFFERS, REPLAY_BITS)} - fault_log._suspects.keys())
+    recent = [key for key, (step, _) in fault_log.training.episodes.items() if fault_log.step - step <= QUIET_STEPS]
+    return len({rank for rank, kind in recent if kind in (DIFFERS, REPLAY_BITS)} - fault_log.training.suspects.keys())
 
 
 def identify_devices(fault_log: FaultLog, ranks: list[int]) -> list[str]:
@@ -298,43 +292,20 @@ def identify_devices(fault_log: FaultLog, ranks: list[int]) -> list[str]:
 def get_last_fault(fault_log: FaultLog) -> Fault | None:
     """Return the last report that was written against a rank. Only the rank that writes knows it."""
     harmless = (RARE_SAMPLE, COMMON_FAILURE, RETURNED, REPLAY_BITS)
-    return next((fault for fault in reversed(fault_log._faults) if fault.kind not in harmless), None)
-
-
-def track_replays(fault_log: FaultLog) -> ReplayCoverage:
-    """Return the counts of this training's replays, which its verdict gives from now on."""
-    if fault_log._replay_coverage is None:
-        fault_log._replay_coverage = ReplayCoverage()
-    return fault_log._replay_coverage
+    return next((fault for fault in reversed(fault_log.training.faults) if fault.kind not in harmless), None)
 
 
 def keep_suspect(fault_log: FaultLog, rank: int) -> None:
     """Note that a reported fault lasts in this step."""
     if fault_log.is_writer:
-        fault_log._suspects = {**fault_log._suspects, rank: fault_log.step}
+        fault_log.training.suspects[rank] = fault_log.step
 
 
 def keep_unusual(fault_log: FaultLog, rank: int) -> None:
     """Note that a reported difference lasts in this step."""
-    if (rank, DIFFERS) in fault_log._episodes:
-        _, repeats = fault_log._episodes[rank, DIFFERS]
-        fault_log._episodes[rank, DIFFERS] = fault_log.step, repeats
-
-
-def count_clipped(fault_log: FaultLog, ranks: Collection[int] = ()) -> int:
-    """Count a clipped gradient of each of these global ranks, and return the number of all clipped gradients."""
-    if ranks:
-        fault_log._clipped_steps = Counter(fault_log._clipped_steps) + Counter(ranks)
-    return sum(fault_log._clipped_steps.values())
-
-
-def note_skipped_step(fault_log: FaultLog, reason: str) -> None:
-    fault_log._skip_reasons |= {reason or NO_GRADIENT}
-
-
-def note_replica_difference(fault_log: FaultLog, key: str, notice: str) -> None:
-    """Let the verdict tell a difference of the replicas that is not repaired. An empty notice withdraws it."""
-    fault_log._replica_differences = {**fault_log._replica_differences, key: notice}
+    if (rank, DIFFERS) in fault_log.training.episodes:
+        _, repeats = fault_log.training.episodes[rank, DIFFERS]
+        fault_log.training.episodes[rank, DIFFERS] = fault_log.step, repeats
 
 
 def count_failures(fault_log: FaultLog, causes: Mapping[int, str], ranks: Collection[int]) -> None:
@@ -345,78 +316,54 @@ def count_failures(fault_log: FaultLog, causes: Mapping[int, str], ranks: Collec
     for rank, cause in causes.items():
         failed_ranks.setdefault(cause.partition(":")[0], []).append(rank)  # an error's text varies with the batch
     for cause, failed in failed_ranks.items():
-        counts = fault_log._failures.get(cause) or FailureCounts(cause, fault_log.step)
-        fault_log._failures = {**fault_log._failures, cause: counts}
-        explained = counts.add_step(fault_log.step, failed, ranks)
-        fault_log._common_rejections = Counter(fault_log._common_rejections) + explained
+        counts = fault_log.training.failures.setdefault(cause, FailureCounts(cause, fault_log.step))
+        fault_log.training.common_rejections += counts.add_step(fault_log.step, failed, ranks)
         if counts.alike:
-            fault_log._common_failure = counts.describe()
+            fault_log.training.common_failure = counts.describe()
         for rank in sorted(counts.alike):
             _withdraw_failures(fault_log, rank, counts)
 
 
 def _withdraw_failures(fault_log: FaultLog, rank: int, counts: FailureCounts) -> None:
     """Withdraw a rank's reports of NaN and errors, if this common failure explains all of them."""
-    faults = [fault for fault in fault_log._faults if fault.rank == rank]
+    faults = [fault for fault in fault_log.training.faults if fault.rank == rank]
     failures = [fault for fault in faults if fault.kind in WITHDRAWN_KINDS[COMMON_FAILURE]]
     is_explained = all(fault.kind == counts.kind and fault.step >= counts.first_step for fault in failures)
     if not failures or not is_explained:
         return
-    fault_log._faults = tuple(fault for fault in fault_log._faults if fault not in failures)
+    fault_log.training.faults = tuple(fault for fault in fault_log.training.faults if fault not in failures)
     if {fault.kind for fault in faults} <= {counts.kind, *HARMLESS_KINDS}:
-        fault_log._suspects = {other: step for other, step in fault_log._suspects.items() if other != rank}
+        fault_log.training.suspects.pop(rank, None)
     for kind in (counts.kind, COMMON_FAILURE):  # so that the next report of each is written
-        fault_log._episodes.pop((rank, kind), None)
+        fault_log.training.episodes.pop((rank, kind), None)
     fault_log.report(rank, COMMON_FAILURE, counts.describe(), CHECK_TRAINING)
 
 
 def begin_training(fault_log: FaultLog, record: Record | None = None) -> None:
     """Let the verdict forget earlier trainings, such as other folds. `record` has their steps."""
-    if has_loaded_evidence(fault_log):
-        return
-    fault_log._loaded_record = None
-    fault_log._loaded_exclusions = {}
-    fault_log._faults = ()
-    fault_log._suspects = {}
-    fault_log._episodes = {}
-    fault_log._failures = {}
-    fault_log._common_failure = ""
-    fault_log._common_rejections = {}
-    fault_log._replica_differences = {}
-    fault_log._replay_coverage = None
-    fault_log._clipped_steps = {}
-    fault_log._skip_reasons = frozenset()
-    fault_log._resumed_step = None
-    fault_log._earlier_record = deepcopy(record)
-    fault_log._delays = ()
-    fault_log._metric_gaps = ""
-    fault_log._ending = ""
-
-
-def has_loaded_evidence(fault_log: FaultLog) -> bool:
-    """Return whether a state was loaded, and its training has not gone on yet."""
-    return fault_log._loaded_devices is not None
+    if fault_log.training.loaded_devices is None:  # else the training of a loaded state goes on
+        fault_log.training = Training(deepcopy(record))
 
 
 def record_ending(fault_log: FaultLog, error: BaseException | None) -> None:
     """Let the verdict tell the error or the signal that ends the training. None is for a training that goes on."""
     if error is None:
-        fault_log._ending = ""
+        fault_log.training.ending = ""
     elif is_group_error(error):
-        fault_log._ending = "Another rank was lost, or has failed. Next: read the logs of the other ranks."
+        fault_log.training.ending = "Another rank was lost, or has failed. Next: read the logs of the other ranks."
     elif isinstance(error, Exception):
-        fault_log._ending = f"It ended with {sanitize_line(format_error(error), MAX_TEXT_CHARS)}"
+        fault_log.training.ending = f"It ended with {sanitize_line(format_error(error), MAX_TEXT_CHARS)}"
     else:
-        fault_log._ending = f"It was stopped by {type(error).__name__.removesuffix('Exception')}."
+        fault_log.training.ending = f"It was stopped by {type(error).__name__.removesuffix('Exception')}."
 
 
 def count_training(fault_log: FaultLog, record: Record) -> Record:
     """Return the counts of this training: without the earlier ones of `record`, and with those before a resume."""
-    earlier = fault_log._earlier_record
+    earlier = fault_log.training.earlier_record
     if earlier is not None and 0 < earlier.steps <= record.steps:
         record = _combine_records(record, earlier, sub)
-    if fault_log._loaded_record is not None:
-        record = _combine_records(record, fault_log._loaded_record, add)
+    if fault_log.training.loaded_record is not None:
+        record = _combine_records(record, fault_log.training.loaded_record, add)
     return record
 
 
@@ -449,10 +396,10 @@ def judge_ranks(
     `jumps` has the evidence of jumps that are not reported yet, by rank.
     """
     record = count_training(fault_log, record)
-    if not (fault_log.is_writer and (record.steps or fault_log._faults)):
+    if not (fault_log.is_writer and (record.steps or fault_log.training.faults)):
         return None if fault_log._places else fault_log._spawned_verdict
     excuses = {reason: count_excused(record, reason) for _, reason in record._excuses}
-    excused = sum(excuses.values(), Counter(fault_log._common_rejections))
+    excused = sum(excuses.values(), fault_log.training.common_rejections)
     joint_rejections = count_joint_rejections(record)
     findings = _find_rejected_ranks(record, excused, joint_rejections, excluded)
     low = _find_low_shares(record, excused, joint_rejections, excluded)
@@ -460,23 +407,26 @@ def judge_ranks(
         low.pop(finding.participant, None)
     findings += [Finding(name, LOW_SHARE, f"{share:.0%} of an equal share") for name, share in low.items()]
     advice = ADVICE[LOW_SHARE] if low else ""
-    reported = {fault.rank for fault in fault_log._faults if fault.kind != REPLAY_BITS}
+    reported = {fault.rank for fault in fault_log.training.faults if fault.kind != REPLAY_BITS}
     for rank, evidence in (jumps or {}).items():
         if rank not in reported:
             findings.insert(0, Finding(describe_rank(fault_log, rank), SUSPECT, evidence))
             advice = f"Next, for rank {rank}: look for a rare sample in its data; {CHECK_DEVICE}."
-    training = _describe_training(fault_log, record, excuses)
+    remarks = _describe_training(fault_log.training, record, excuses)
     is_compared = is_compared and len(fault_log._places) >= min_compared_ranks
-    start, n = fault_log._resumed_step or 0, len(fault_log._places.keys() - excluded)
+    start, n = fault_log.training.resumed_step or 0, len(fault_log._places.keys() - excluded)
     verdict = Verdict(start + 1, start + record.steps, n, tuple(findings), is_compared, unit="step")
-    verdict = replace(verdict, advice=advice, training=training)
+    verdict = replace(verdict, advice=advice, training=remarks)
     if is_compared and len(fault_log._places) == 2:
         verdict = replace(verdict, checks=TWO_RANKS)
-    last_steps = {key: step for key, (step, _) in fault_log._episodes.items()}
-    for rank, step in fault_log._suspects.items():  # an exclusion is reported once, and lasts until the rank returns
+    last_steps = {key: step for key, (step, _) in fault_log.training.episodes.items()}
+    for (
+        rank,
+        step,
+    ) in fault_log.training.suspects.items():  # an exclusion is reported once, and lasts until the rank returns
         if last_steps.get((rank, EXCLUDED), -1) > last_steps.get((rank, RETURNED), -1):
             last_steps[rank, EXCLUDED] = step
-    return judge_faults(fault_log._faults, verdict, last_steps)
+    return judge_faults(fault_log.training.faults, verdict, last_steps)
 
 
 def _find_rejected_ranks(
@@ -504,32 +454,32 @@ def _find_low_shares(
     return {name: share for name, share in shares.items() if share < MAX_LOW_SHARE}
 
 
-def _describe_training(fault_log: FaultLog, record: Record, excuses: Mapping[str, Counter[int]]) -> dict[str, str]:
-    training = {}
-    if fault_log._common_failure:
-        training["data"] = describe_common_failure(fault_log._common_failure)
+def _describe_training(training: Training, record: Record, excuses: Mapping[str, Counter[int]]) -> dict[str, str]:
+    remarks = {}
+    if training.common_failure:
+        remarks["data"] = describe_common_failure(training.common_failure)
     if record.skipped:
-        reasons = ", or ".join(sorted(fault_log._skip_reasons)) or NO_GRADIENT
+        reasons = ", or ".join(sorted(training.skip_reasons)) or NO_GRADIENT
         noun = "step" if record.skipped == 1 else "steps"
-        training["idle"] = f"The model did not change in {record.skipped} {noun}: {reasons}."
+        remarks["idle"] = f"The model did not change in {record.skipped} {noun}: {reasons}."
     if excuses:
         parts = [f"because {reason}: {_format_counts(counts)}" for reason, counts in excuses.items()]
-        training["no gradient"] = f"Steps without a gradient, {'; '.join(parts)}."
-    if fault_log._clipped_steps:
-        counts = _format_counts(Counter(fault_log._clipped_steps))
-        training["clipped"] = f"Gradients that were clipped to less than half: {counts}."
-    if notice := next(filter(None, fault_log._replica_differences.values()), ""):
-        training["replicas"] = f"The replicas still differ. The log reported in {notice}."
-    if delays := fault_log._delays:
+        remarks["no gradient"] = f"Steps without a gradient, {'; '.join(parts)}."
+    if training.clipped_steps:
+        counts = _format_counts(training.clipped_steps)
+        remarks["clipped"] = f"Gradients that were clipped to less than half: {counts}."
+    if notice := next(filter(None, training.replica_differences.values()), ""):
+        remarks["replicas"] = f"The replicas still differ. The log reported in {notice}."
+    if delays := training.delays:
         rest = [f"{len(delays) - MAX_DELAYS} more ranks were slow."] if len(delays) > MAX_DELAYS else []
-        training["delays"] = " ".join([*delays[:MAX_DELAYS], *rest, CHECK_SPEED])
-    if fault_log._metric_gaps:
-        training["metric gaps"] = fault_log._metric_gaps
-    if fault_log._ending:
-        training["ended early"] = fault_log._ending
-    if fault_log._replay_coverage is not None:
-        training["replays"] = fault_log._replay_coverage.describe()
-    return training
+        remarks["delays"] = " ".join([*delays[:MAX_DELAYS], *rest, CHECK_SPEED])
+    if training.metric_gaps:
+        remarks["metric gaps"] = training.metric_gaps
+    if training.ending:
+        remarks["ended early"] = training.ending
+    if training.replay_coverage is not None:
+        remarks["replays"] = training.replay_coverage.describe()
+    return remarks
 
 
 def _format_now() -> str:

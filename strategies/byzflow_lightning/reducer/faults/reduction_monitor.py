@@ -34,13 +34,12 @@ from byzflow_lightning.reducer.faults.biases import BiasLog
 from byzflow_lightning.reducer.faults.evidence import fit_loaded_evidence
 from byzflow_lightning.reducer.faults.exclusions import ClippingLog, ExclusionLog, HistoryEvidence, select_strongest
 from byzflow_lightning.reducer.faults.fault_log import (
+    NO_GRADIENT,
     FaultLog,
-    count_clipped,
     count_failures,
     gather_texts,
     keep_suspect,
     list_global_ranks,
-    note_skipped_step,
 )
 from byzflow_lightning.reducer.faults.rank_statistics import (
     Finding,
@@ -388,7 +387,7 @@ class ReductionMonitor:
         if audit.skipped and not rejects_all_ranks(audit):
             self.last_skip_reason = TOO_FEW
         if audit.skipped:
-            note_skipped_step(self.fault_log, self.last_skip_reason)
+            self.fault_log.training.skip_reasons.add(self.last_skip_reason or NO_GRADIENT)
         for rank in self._excluded_devices:
             keep_suspect(self.fault_log, rank)
         if audit.rejected and self.last_skip_reason in ("", TOO_FEW):
@@ -469,7 +468,7 @@ class ReductionMonitor:
         if key not in self._clippings:
             self._clippings[key] = ClippingLog(len(ranks), max(1, self.aggregator.declared))
         clipped_rows, findings = self._clippings[key].add_step(table)
-        count_clipped(self.fault_log, [ranks[row] for row in clipped_rows])
+        self.fault_log.training.clipped_steps.update(ranks[row] for row in clipped_rows)
         if not getattr(self.aggregator, "exchangeable", True):
             findings += self._clippings[key].find_differing_ranks(ranks, table)
         ignored = self._excluded.union(self._excluded_devices, self._exclusions.ranks)

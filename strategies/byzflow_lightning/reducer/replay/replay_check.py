@@ -27,8 +27,9 @@ from byzflow.common.devices import read_device_model
 from byzflow.common.files.fault_file import EXCLUDED, REPLAY_BITS
 from byzflow.common.private_names import check_private_names
 from byzflow.errors import SpecError, sanitize_line
+from byzflow.verdicts.ranks import ReplayCoverage
 from byzflow_lightning.reducer.checks import check_positive_int
-from byzflow_lightning.reducer.faults.fault_log import MAX_TEXT_CHARS, FaultLog, get_last_fault, track_replays
+from byzflow_lightning.reducer.faults.fault_log import MAX_TEXT_CHARS, FaultLog, get_last_fault
 from byzflow_lightning.reducer.fsdp import get_compute_device, is_sharded
 from byzflow_lightning.reducer.messages import MAX_SIZE_RATIO, exchange_messages
 from byzflow_lightning.reducer.program_collectives import hide_collectives
@@ -177,7 +178,8 @@ class ReplayCheck:
         self._gains: dict[int, float] = {}  # by place
         self._varying_places: set[int] = set()  # whose bits this rank did not repeat
         self._unusual_places: set[int] = set()  # where it has lost a vote even after a repetition
-        self._coverage = track_replays(replay_log.fault_log)
+        training = replay_log.fault_log.training
+        self._coverage = training.replay_coverage = training.replay_coverage or ReplayCoverage()
         disable: Any = torch.compiler.disable
         self.end_backward = disable(hide_collectives(self._end_backward))
 

@@ -27,7 +27,7 @@ from byzflow.errors import sanitize_line
 from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer import rendezvous
 from byzflow_lightning.reducer.exchange.replica import find_ddp_modules
-from byzflow_lightning.reducer.faults.fault_log import CHECK_DEVICE, MAX_TEXT_CHARS, FaultLog, note_replica_difference
+from byzflow_lightning.reducer.faults.fault_log import CHECK_DEVICE, MAX_TEXT_CHARS, FaultLog
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device, get_device_mesh
 from byzflow_lightning.reducer.gathers import all_gather_rows
 from byzflow_lightning.reducer.messages import exchange_messages
@@ -153,7 +153,7 @@ class ReplicaCheck:
         self._has_logged = True
         if not self._has_ended:
             self._notice = line
-            note_replica_difference(self._fault_log, self._key, line)
+            self._fault_log.training.replica_differences[self._key] = line
 
     def _update_verdict(self, reducer_state: dict[str, Any]) -> None:
         """Tell the verdict whether the sections that are no longer compared still differ."""
@@ -162,7 +162,7 @@ class ReplicaCheck:
         sections = self.state.list_sections(reducer_state)
         private = {section: entries for section, entries in sections.items() if section in self._private}
         table = all_gather_rows(self._compute_checksum(private), self._copies.replica_group)
-        note_replica_difference(self._fault_log, self._key, self._notice if self._has_differences(table) else "")
+        self._fault_log.training.replica_differences[self._key] = self._notice if self._has_differences(table) else ""
 
     def _has_differences(self, checksums: Tensor) -> bool:
         return bool(self._gather_over_shards((checksums != checksums[0]).any().to(torch.uint8)[None]).any())
