@@ -36,18 +36,17 @@ def rank_sockets(address_prefix):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("receiver", [None, 1])
 @pytest.mark.parametrize("size", [0, 1, 1_000_001])
-def test_ranks_get_the_rows_of_all_in_each_exchange(rank_sockets, size, receiver):
+def test_ranks_get_the_rows_of_all_in_each_exchange(rank_sockets, size):
     expected = torch.randn(4, 3, size, generator=torch.Generator().manual_seed(0)).bfloat16()
 
     def gather_on_rank(rank):
         links = LocalLinks(rank, rank_sockets[rank], lambda: 300, [0, 1, 2])
-        return links, torch.stack([links.gather(torch.zeros_like(rows), rows[rank], receiver) for rows in expected])
+        return links, torch.stack([links.gather(torch.zeros_like(rows), rows[rank]) for rows in expected])
 
     with ThreadPoolExecutor(3) as pool:
-        for rank, (_, rows) in enumerate(list(pool.map(gather_on_rank, range(3)))):
-            assert rows.equal(expected if receiver in (None, rank) else torch.zeros_like(rows))
+        for _, rows in list(pool.map(gather_on_rank, range(3))):
+            assert rows.equal(expected)
 
 
 @pytest.mark.parametrize(

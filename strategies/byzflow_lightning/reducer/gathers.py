@@ -116,22 +116,6 @@ def gather_over_replicas(table: Tensor, mesh: Any, device: torch.device) -> Tens
     return gathered
 
 
-def gather_on_first_host(local: Tensor, group: dist.ProcessGroup, device: torch.device) -> Tensor | None:
-    """Return the same as `gather_on_host` on the group's lowest global rank. The others get None, with less work."""
-    ranks = dist.get_process_group_ranks(group)
-    options = dist.GatherOptions()
-    options.rootRank = ranks.index(min(ranks))
-    is_first = group.rank() == options.rootRank
-    rows = local.new_empty(group.size() if is_first else 0, local.numel())
-    if (links := get_local_links(group, device)) is not None:
-        links.gather(rows, local, options.rootRank)
-    elif (host_group := group if takes_host_tensors(group, device) else get_side_group(group, device)) is not None:
-        host_group.gather([list(rows)] if is_first else [], [local], options).wait()
-    else:
-        rows = gather_on_host(local, group, device)
-    return rows if is_first else None
-
-
 def start_all_gather(row: Tensor, local: Tensor, group: dist.ProcessGroup) -> list[Any]:
     """Start to fill `row` with `local` of all ranks, which may be a view of `row`. Return the operations to await."""
     n, rank = group.size(), group.rank()

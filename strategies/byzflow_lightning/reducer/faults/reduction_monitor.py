@@ -53,7 +53,7 @@ from byzflow_lightning.reducer.faults.rank_statistics import (
     keep_first_findings,
 )
 from byzflow_lightning.reducer.fsdp import get_compute_device
-from byzflow_lightning.reducer.gathers import gather_on_first_host, gather_on_host, gather_over_replicas
+from byzflow_lightning.reducer.gathers import gather_on_host, gather_over_replicas
 from byzflow_lightning.reducer.step_audit import (
     DATA_ENDED,
     EXCUSES,
@@ -448,7 +448,7 @@ class ReductionMonitor:
 
     def _judge_sketches(self, ranks: tuple[int, ...], audit: StepAudit, group: Any) -> list[Finding]:
         table = self._gather_table(group)
-        if table is None or audit.skipped or not self.fault_log.is_writer:
+        if audit.skipped or not self.fault_log.is_writer:
             return []
         # The aggregator's reason stands for an excluded rank. Evidence from that time would outlast its return.
         audit = replace(audit, rejected=(*audit.rejected, *_find_rows(ranks, self._exclusions.ranks)))
@@ -492,20 +492,16 @@ class ReductionMonitor:
             for finding in find_far_statistics(streaks, buffers.distances, is_usable):
                 self.fault_log.report(ranks[finding.rank], *finding[1:])
 
-    def _gather_table(self, group: Any) -> Tensor | None:
+    def _gather_table(self, group: Any) -> Tensor:
         """Return the table of `join_evidence` for all ranks of the group. Every rank must call this.
 
-        Only the first rank gets it, and the others get None. With hybrid sharding, each replica has the evidence of its
-        own ranks alone. So the replicas exchange their tables, and every rank gets the whole one.
+        With hybrid sharding, each replica has the evidence of its own ranks alone, so they exchange their tables.
         """
         is_hybrid = hasattr(group, "mesh")
         shard_group = group.get_group(1) if is_hybrid else group
         distances, part = self._evidence[shard_group.size()].pop_step()
-        if not is_hybrid:
-            parts = gather_on_first_host(part, group, self.device)
-            return None if parts is None else join_evidence(distances, parts)
         table = join_evidence(distances, gather_on_host(part, shard_group, self.device))
-        return gather_over_replicas(table, group, self.device)
+        return gather_over_replicas(table, group, self.device) if is_hybrid else table
 
     def _explain_rejections(
         self, ranks: tuple[int, ...], causes: dict[int, str], is_scaled: bool, audit: StepAudit

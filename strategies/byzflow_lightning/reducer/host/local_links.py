@@ -54,28 +54,26 @@ class LocalLinks:
             link.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
         self._close = weakref.finalize(self, stack.close)
 
-    def gather(self, rows: Tensor, local: Tensor, receiver: int | None = None) -> Tensor:
-        """Fill and return `rows`, with `local` of all ranks. With a `receiver`, all other ranks only send.
+    def gather(self, rows: Tensor, local: Tensor) -> Tensor:
+        """Fill and return `rows`, with `local` of all ranks.
 
         Raises DistNetworkError if a rank has ended, sends another number of bytes, or exceeds the group's timeout.
         """
-        return self._exchange(rows, [view_as_bytes(local).numpy()] * (len(self._sockets) + 1), receiver)
+        return self._exchange(rows, [view_as_bytes(local).numpy()] * (len(self._sockets) + 1))
 
     def transpose(self, rows: Tensor) -> Tensor:
         """Send row r of these bytes to rank r, and return the row from each rank. It raises as `gather` does."""
-        return self._exchange(torch.empty_like(rows), list(rows.numpy()), None)
+        return self._exchange(torch.empty_like(rows), list(rows.numpy()))
 
-    def _exchange(self, rows: Tensor, outgoing: list[NDArray[Any]], receiver: int | None) -> Tensor:
+    def _exchange(self, rows: Tensor, outgoing: list[NDArray[Any]]) -> Tensor:
         own = outgoing[self._rank]
         length = len(own).to_bytes(LENGTH_BYTES)
-        targets = {rank: link for rank, link in self._sockets.items() if receiver in (None, rank)}
-        unsent: Parts = {link: [memoryview(length), outgoing[rank].data] for rank, link in targets.items()}
-        unfilled: Parts = {}
+        table = view_as_bytes(rows).numpy().reshape(len(outgoing), len(own))
+        table[self._rank] = own
         lengths = {rank: bytearray(length) for rank in self._sockets}
-        if receiver in (None, self._rank):
-            table = view_as_bytes(rows).numpy().reshape(len(outgoing), len(own))
-            table[self._rank] = own
-            unfilled = {link: [memoryview(lengths[rank]), table[rank].data] for rank, link in self._sockets.items()}
+        links = self._sockets.items()
+        unsent: Parts = {link: [memoryview(length), outgoing[rank].data] for rank, link in links}
+        unfilled: Parts = {link: [memoryview(lengths[rank]), table[rank].data] for rank, link in links}
         timeout_s = self._get_timeout_s()
         try:
             while unsent or unfilled:
