@@ -11,14 +11,12 @@ from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import replace
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor, nn
 
 from byzflow.common.private_names import PrivateNames, check_private_names
 from byzflow.common.torch_internals import check_torch, get_children
-
-Class = TypeVar("Class", bound=type)
 
 LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lightning`
     PrivateNames(":LightningModule", "_current_fx_name _on_before_batch_transfer _trainer"),
@@ -40,8 +38,8 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".utilities:CombinedLoader", "_mode flattened limits"),
     PrivateNames(".trainer.connectors.data_connector:_DataLoaderSource", "dataloader"),
     PrivateNames(".plugins:Precision", "_after_closure"),
-    PrivateNames(".strategies:DDPStrategy", "_configure_launcher _ddp_comm_hook _ddp_kwargs _launcher"),
-    PrivateNames(".strategies.launchers:_MultiProcessingLauncher", "get_extra_results update_main_process_results"),
+    PrivateNames(".strategies:DDPStrategy", "_ddp_comm_hook _ddp_kwargs"),
+    PrivateNames(".strategies.launchers:_MultiProcessingLauncher", "get_extra_results"),
     PrivateNames(".trainer.connectors.checkpoint_connector:_CheckpointConnector", "dump_checkpoint"),
     PrivateNames(".trainer.connectors.checkpoint_connector:_CheckpointConnector", "_loaded_checkpoint"),
     PrivateNames(".callbacks:ModelCheckpoint", "_last_checkpoint_saved _last_global_step_saved"),
@@ -157,20 +155,6 @@ def end_after_exception(trainer: Any, exception: BaseException) -> None:
 def find_package(trainer: Any) -> str:
     """Return "lightning.pytorch" or "pytorch_lightning", also for a subclass of a Trainer."""
     return type(get_signal_connector(trainer)).__module__.partition(".trainer.")[0]
-
-
-def on_new_launcher(callback: Callable[[Any], None]) -> Callable[[Class], Class]:
-    """Return a decorator for a strategy's class, which calls a function with each launcher that the strategy makes."""
-
-    def decorate(strategy_class: Any) -> Any:
-        def configure_launcher(strategy: Any) -> None:
-            super(strategy_class, strategy)._configure_launcher()
-            callback(strategy._launcher)
-
-        strategy_class._configure_launcher = configure_launcher
-        return strategy_class
-
-    return decorate
 
 
 def get_ddp_options(strategy: Any) -> Any:

@@ -11,7 +11,8 @@ from byzflow.common.files.fault_file import RARE_SAMPLE, Fault
 from byzflow.verdicts.ranks import judge_faults
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import RobustDDP
-from byzflow_lightning.ddp.spawned_results import SpawnedResults
+from byzflow_lightning.ddp.spawned_results import SpawnedCall
+from byzflow_lightning.ddp.subclasses import keep_results
 from byzflow_lightning.reducer.step_audit import Record
 from tests.lightning.launcher_faults import FaultCase, check_fault_outcome
 
@@ -93,5 +94,5 @@ def test_the_results_of_spawned_ranks_reach_their_callback_and_no_copy():
     robust = RobustDDP(f=1)
     copies = [deepcopy(robust), pickle.loads(pickle.dumps(robust))]
     verdict = Verdict(1, 7, 3)
-    pickle.loads(pickle.dumps(SpawnedResults(robust._key, Record(steps=7), verdict)))
+    pickle.loads(pickle.dumps(SpawnedCall(robust._key, keep_results, Record(steps=7), verdict)))
     assert [callback.__verdict__() for callback in (robust, *copies)] == [verdict, None, None]

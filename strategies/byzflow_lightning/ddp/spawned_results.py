@@ -1,17 +1,14 @@
-"""The way of results from spawned ranks to a callback in the main process.
+"""The way of results from spawned ranks to a callback or strategy in the main process.
 
 Lightning calls no hook of a callback there. But it unpickles the results of rank 0, and that delivers them.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from secrets import token_hex
 from typing import Any
 from weakref import WeakValueDictionary
-
-from byzflow.verdicts.verdict import Verdict
-from byzflow_lightning.reducer.faults.fault_log import keep_spawned_verdict
-from byzflow_lightning.reducer.step_audit import Record
 
 _CALLBACKS: WeakValueDictionary[str, Any] = WeakValueDictionary()
 
@@ -24,32 +21,16 @@ def register_callback(callback: Any, key: str = "") -> str:
     return key
 
 
-class SpawnedResults:
-    """Goes to the reducer of the callback with this key, in the process that unpickles it."""
+class SpawnedCall:
+    """Calls `function(owner, *arguments)` in the process that unpickles it, if an owner there has this key."""
 
-    def __init__(self, key: str, record: Record, verdict: Verdict | None) -> None:
-        self._arguments = key, record, verdict
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _deliver_results, self._arguments
-
-
-class SpawnedAttribute:
-    """Sets an attribute of the registered object with this key, in the process that unpickles it."""
-
-    def __init__(self, key: str, name: str, value: Any) -> None:
-        self._arguments = key, name, value
+    def __init__(self, key: str, function: Callable[..., None], *arguments: Any) -> None:
+        self._arguments = key, function, *arguments
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _deliver_attribute, self._arguments
+        return _call_for_owner, self._arguments
 
 
-def _deliver_attribute(key: str, name: str, value: Any) -> None:
+def _call_for_owner(key: str, function: Callable[..., None], *arguments: Any) -> None:
     if (owner := _CALLBACKS.get(key)) is not None:
-        setattr(owner, name, value)
-
-
-def _deliver_results(key: str, record: Record, verdict: Verdict | None) -> None:
-    if (callback := _CALLBACKS.get(key)) is not None:
-        callback.reducer.record = record
-        keep_spawned_verdict(callback.reducer.fault_log, verdict)
+        function(owner, *arguments)

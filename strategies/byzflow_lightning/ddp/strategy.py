@@ -57,7 +57,6 @@ else:
 MAX_ERRORS = 100
 
 
-@internals.on_new_launcher(convert_launcher)
 class RobustRanks(Base):
     """A DDP strategy that tolerates up to f malicious or faulty ranks.
 
@@ -121,6 +120,7 @@ class RobustRanks(Base):
 
     reducer: RobustReducer
     max_errors: int
+    _results_key: str  # names the strategy or callback in the process that has spawned the ranks
     _stall_timeout: float | None = None
     _stall_watch: StallWatch | None = None  # in `fit`
     _run: RunAgreement | None = None  # from `setup` to `teardown`; never in a process that only spawns the ranks
@@ -165,6 +165,10 @@ class RobustRanks(Base):
             exchangeable=exchangeable,
         )
         self.max_errors = max_errors
+
+    @property
+    def launcher(self) -> Any:
+        return convert_launcher(super().launcher)
 
     @property
     def f(self) -> int:

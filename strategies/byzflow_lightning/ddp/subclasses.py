@@ -5,14 +5,15 @@ from __future__ import annotations
 import sys
 from abc import ABC
 from importlib import import_module
-from types import SimpleNamespace
 from typing import Any
 
+from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.spawned_results import SpawnedResults
+from byzflow_lightning.ddp.spawned_results import SpawnedCall, register_callback
 from byzflow_lightning.ddp.stalls.last_step import keep_checkpoint_of_ranks
 from byzflow_lightning.packages import INSTALLED_PACKAGES
 from byzflow_lightning.reducer.faults.fault_log import keep_spawned_verdict
+from byzflow_lightning.reducer.step_audit import Record
 
 _SUBCLASSES: dict[type, type] = {}
 
@@ -57,39 +58,34 @@ def create_empty_strategy(mixin: type, base: type) -> Any:
     return object.__new__(_find_subclass(mixin, base))
 
 
-def convert_launcher(launcher: Any, callback_key: str = "") -> None:
-    """Let a launcher that spawns the ranks return the reducer's record and verdict, as Lightning does with metrics.
-
-    A callback calls this within the ranks, with its key.
-    """
+def convert_launcher(launcher: Any) -> Any:
+    """Let a launcher that spawns the ranks return the reducer's record and verdict, as Lightning does with metrics."""
     if subclass := _SUBCLASSES.get(type(launcher)):
         launcher.__class__ = subclass
-        launcher.callback_key = callback_key
+    return launcher
 
 
 class _RecordLauncherMixin(ABC):  # noqa: B024  # the first base of launchers too: else none could be converted
-    callback_key = ""
-
     def launch(self, *args: Any, trainer: Any = None, **kwargs: Any) -> Any:
+        if trainer is None:  # the program launches a function of its own
+            return super().launch(*args, **kwargs)  # type: ignore[misc]
+        trainer.strategy._results_key = register_callback(trainer.strategy)
         try:
             return super().launch(*args, trainer=trainer, **kwargs)  # type: ignore[misc]
         except BaseException:
-            if trainer is not None:
-                keep_checkpoint_of_ranks(trainer)
+            keep_checkpoint_of_ranks(trainer)
             raise
 
     def get_extra_results(self, trainer: Any) -> dict[str, Any]:
         extra: dict[str, Any] = super().get_extra_results(trainer)  # type: ignore[misc]
-        reducer = trainer.strategy.reducer
-        wrapped = SimpleNamespace(verdict=reducer.__verdict__())  # Lightning refuses a bare frozen dataclass
-        if self.callback_key:  # the main process has Lightning's own launcher
-            extra["byzflow_results"] = SpawnedResults(self.callback_key, reducer.record, wrapped.verdict)
-        return extra | {"byzflow_record": reducer.record, "byzflow_verdict": wrapped}
+        key, reducer = trainer.strategy._results_key, trainer.strategy.reducer
+        return extra | {"byzflow_results": SpawnedCall(key, keep_results, reducer.record, reducer.__verdict__())}
 
-    def update_main_process_results(self, trainer: Any, extra: dict[str, Any]) -> None:
-        trainer.strategy.reducer.record = extra.pop("byzflow_record")
-        keep_spawned_verdict(trainer.strategy.reducer.fault_log, extra.pop("byzflow_verdict").verdict)
-        super().update_main_process_results(trainer, extra)  # type: ignore[misc]
+
+def keep_results(owner: Any, record: Record, verdict: Verdict | None) -> None:
+    """Give the results of spawned ranks to the reducer of a callback or strategy."""
+    owner.reducer.record = record
+    keep_spawned_verdict(owner.reducer.fault_log, verdict)
 
 
 for package in INSTALLED_PACKAGES:

@@ -16,7 +16,7 @@ from byzflow.operators import Attack
 from byzflow.poisoning import PoisoningAttack
 from byzflow.upgrade.states import restore_state
 from byzflow_lightning.ddp.hooks import Method, wrap_method
-from byzflow_lightning.ddp.spawned_results import SpawnedAttribute, register_callback
+from byzflow_lightning.ddp.spawned_results import SpawnedCall, register_callback
 
 log = getLogger("byzflow_lightning")
 NO_MEASURE = "attack_success is not logged: it needs batches (x, y), and forward(x) to score each class"
@@ -56,7 +56,8 @@ class Trigger:
         """
 
         def add_value(get_results: Method, *args: Any) -> Any:
-            return get_results(*args) | {"byzflow_trigger": SpawnedAttribute(self._key, "max_value", self._max_value)}
+            value = SpawnedCall(self._key, setattr, "max_value", self._max_value)
+            return get_results(*args) | {"byzflow_trigger": value}
 
         def load_checkpoint(load: Method, *args: Any, **kwargs: Any) -> Any:
             checkpoint = load(*args, **kwargs)
