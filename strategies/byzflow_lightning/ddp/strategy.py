@@ -69,36 +69,8 @@ class RobustRanks(Base):
 
     Parameters
     ----------
-    aggregator : "auto", a chain such as "nnm | trimmed_mean", or an operator. The default is "auto".
-    f : the number of malicious or faulty ranks to tolerate, by default 1. Most aggregators need 2f + 1 ranks.
-    trust : with "shard", each rank is trusted to aggregate one shard of the gradients. With "gather", each rank
-        aggregates all gradients itself, at n times the memory and traffic.
-    audit : whether to compute each rank's aggregation weight. False is faster, but the log then reports only rejected,
-        excluded or diverged ranks, and neither clipped gradients nor wrong shards.
-    max_errors : the number of consecutive steps (>= 1) in which one rank may raise an exception, or too few ranks have
-        a usable gradient, before the run ends.
-    audit_file : the JSON Lines file in which faults are recorded, for `byzflow audit`. Default: `faults.jsonl` in
-        the Trainer's log folder. It is created at the first fault. Training continues if the disk is full.
-        If an error ends the run, its rank writes the line itself. Ranks other than 0 then use this path or the
-        Trainer's `default_root_dir`, on their own machine.
-    exclude_ranks : global ranks whose gradients are ignored, such as one with corrupt data. They are rejected in each
-        step, and f stays the same. They still run, but the metrics leave them out. They must be
-        fewer than half of the ranks. They aggregate no shard, except with FSDP.
-    compare_every : steps (>= 1) between comparisons of the model replicas; None disables them. A rank whose parameters
-        or optimizer state differ from the majority's is reported and repaired. Each reduction counts as a step.
-        Replicas are also compared at the end of `fit`, and before checkpoints, except after an error or signal.
-    replay_every : steps (>= 1) between replays, in which all ranks compute the same forward and backward pass. A device
-        with other results is reported, and "auto" excludes it the second time.
-        With FSDP, they multiply seeded matrices, and so test only matrix products. Default: no replays.
-    buffers : "select" uses the median of running statistics, and one rank's value of other buffers. "median" takes the
-        median of all floating-point buffers and leaves the others alone. None is "select", except that "auto" gives
-        running statistics a bounded mean.
-    exchangeable : for "auto": whether all ranks read the same shuffled data. Only then does it exclude ranks; otherwise
-        it clips and reports. None asks the loaders: True if a DistributedSampler shuffles one dataset over three ranks
-        or more.
-    stall_timeout : seconds without progress on any rank after which `fit` ends all ranks with a failing exit code. With
-        `OnExceptionCheckpoint`, a surviving rank first saves the job for a restart. It must exceed the longest
-        compilation, checkpoint and hook. Default: a stall is only logged, after two minutes.
+    aggregator, f, trust, audit, max_errors, audit_file, exclude_ranks, compare_every, replay_every : as in `RobustDDP`.
+    buffers, exchangeable, stall_timeout : likewise.
     ddp : options of Lightning's DDPStrategy.
 
     Attributes
@@ -107,9 +79,7 @@ class RobustRanks(Base):
 
     Raises
     ------
-    SpecError : the aggregator is invalid, withstands no malicious rank, or cannot run in this way; or, when training
-        starts, the model, its optimizers or options are not supported.
-    NotEnoughSenders : when training starts: too few ranks for the aggregator.
+    SpecError, NotEnoughSenders : as `RobustDDP` does.
 
     >>> from byzflow_lightning import RobustDDPStrategy
     >>> from lightning import Trainer
