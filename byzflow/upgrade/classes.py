@@ -88,7 +88,7 @@ CLASSES = {
     "byzflow.federation.schema.Array": "byzflow.learning.model_vector.Array",
     "byzflow.federation.schema.Schema": REMOVED,
     "byzflow.federation.sinks.LogMetrics": "byzflow.upgrade.objects.LogMetrics",
-    "byzflow.federation.sinks.Monitor": "byzflow_compat.red.monitor.Monitor",
+    "byzflow.federation.sinks.Monitor": REMOVED,
     "byzflow.federation.vector.ModelVector": "byzflow.learning.model_vector.ModelVector",
     "byzflow.federation.vector._Place": "byzflow.learning.model_vector._ViewLocation",
     "byzflow.gossip.varying.Varying": "byzflow.topology.varying.Varying",

@@ -1,4 +1,4 @@
-"""Sinks: CSV, JSON lines, a function; and the two samples of monitoring that Red's overview shows."""
+"""Sinks: CSV, JSON lines, a function; and the sample of a database node that Red's overview shows."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ import pytest
 from byzflow.cli.run_summary import summarize_run
 from byzflow.errors import SpecError
 from byzflow.federation.round_report import History, RoundFile, RoundReport, flatten_report
-from byzflow_compat.red.monitor import Monitor
 from tests.config.schema_configs import make_schema_config
 
 REPORTS = (
@@ -97,20 +96,6 @@ def test_a_function_gets_each_round_s_numbers() -> None:
         ("node_1", 2, 6),
     ]
     assert 0 <= stored[-1][1]["accuracy"] <= 1
-
-
-def test_a_monitor_collects_what_red_s_monitored_federation_does() -> None:
-    from byzflow.config import schemas
-
-    federation = schemas.build_on_topology(make_schema_config("mesh"))
-    monitor = Monitor(federation)
-    assert monitor.collect_federation_metrics()["message_throughput"]["sent"] == 0
-    federation.train(2)
-    metrics = monitor.collect_federation_metrics()
-    assert metrics["active_nodes"] == 6
-    assert metrics["message_throughput"]["delivered"] == 2 * 6 * 5
-    assert metrics["message_throughput"]["per_second"] > 0
-    assert metrics["resource_utilization"]["memory"] > 1e6
 
 
 def test_the_summary_tells_who_moved_the_model_and_who_was_refused() -> None:
