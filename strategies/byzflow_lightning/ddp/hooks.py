@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import update_wrapper
+from contextlib import ExitStack, contextmanager
+from functools import partial, update_wrapper
 from operator import getitem
 from typing import Any
 
@@ -88,6 +88,20 @@ def wrap_method(owner: Any, name: str, wrapper: Method) -> None:
     """Let a method of an object call `wrapper(method, *args)`, instead of an earlier wrapper."""
     unwrap_method(owner, name)
     set_attribute(owner, name, Hook(owner, name, wrapper, instance_method=vars(owner).get(name)))
+
+
+class Patches(ExitStack):
+    """Changes that `close` undoes, the last one first."""
+
+    def wrap(self, owner: Any, name: str, wrapper: Method) -> None:
+        wrap_method(owner, name, wrapper)
+        self.callback(unwrap_method, owner, name)
+
+    def wrap_around(self, owner: Any, name: str, wrapper: Method) -> None:
+        """Do the same as `wrap`, but keep the present wrappers within the new one."""
+        set_attribute(owner, name, partial(wrapper, getattr(owner, name)))
+        self.callback(restore_attribute, owner, name)
+        self.callback(unwrap_method, owner, name)  # a later wrapper, such as that of `AttackedDDP`, must go first
 
 
 def unwrap_methods(owner: Any) -> None:

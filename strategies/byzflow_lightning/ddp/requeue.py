@@ -10,7 +10,7 @@ from contextlib import nullcontext
 from typing import Any
 
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
+from byzflow_lightning.ddp.hooks import Method, Patches
 from byzflow_lightning.ddp.stalls.resume import Stage, is_after_last_batch, name_point_in_checkpoints
 from byzflow_lightning.ddp.termination import MAX_EVALUATION_WAIT_S, find_requeue_signal
 from byzflow_lightning.reducer.agreement import Numbers
@@ -20,9 +20,9 @@ KEY = "requeue"
 
 
 class Requeue:
-    """Delays Lightning's handler until `release`. One rank's signal is enough: it could as well exit."""
+    """Delays Lightning's handler. One rank's signal is enough: it could as well exit."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, patches: Patches) -> None:
         self._trainer = trainer
         self._connector = internals.get_signal_connector(trainer)
         self._handler = getattr(self._connector, internals.REQUEUE_HANDLER)
@@ -31,15 +31,9 @@ class Requeue:
         self._is_due = False
         self.saves_alone = False  # whether this rank saves now, and the other ranks may be anywhere
         if self._signal is not None:
-            wrap_method(self._connector, internals.REQUEUE_HANDLER, self._note_signal)
-            wrap_method(trainer.fit_loop.epoch_loop, "on_advance_end", self._end_batch)
-            wrap_method(trainer.fit_loop, "on_advance_end", self._end_epoch)
-
-    def release(self) -> None:
-        if self._signal is not None:
-            unwrap_method(self._connector, internals.REQUEUE_HANDLER)
-            unwrap_method(self._trainer.fit_loop.epoch_loop, "on_advance_end")
-            unwrap_method(self._trainer.fit_loop, "on_advance_end")
+            patches.wrap(self._connector, internals.REQUEUE_HANDLER, self._note_signal)
+            patches.wrap(trainer.fit_loop.epoch_loop, "on_advance_end", self._end_batch)
+            patches.wrap(trainer.fit_loop, "on_advance_end", self._end_epoch)
 
     def _note_signal(self, _handler: Method, _number: int, _frame: Any) -> None:
         if self._signal_time is None:

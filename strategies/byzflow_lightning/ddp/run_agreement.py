@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from byzflow.errors import ByzflowError
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
+from byzflow_lightning.ddp.hooks import Method, Patches
 from byzflow_lightning.ddp.loading.stream_cursor import StreamCursor
 from byzflow_lightning.ddp.requeue import Requeue
 from byzflow_lightning.ddp.scores.metric_states import MetricStates
@@ -26,24 +26,26 @@ STREAM_START = "stream start"
 
 
 class RunAgreement:
-    """Replaces the communication of Lightning's metrics and of torchmetrics, until `release`."""
+    """Replaces the communication of Lightning's metrics and of torchmetrics, until its `patches` close."""
 
     def __init__(self, trainer: Any, f: int, group: dist.ProcessGroup, rule: ReducerRule, cursor: StreamCursor) -> None:
         self.trainer, self.f, self.n = trainer, f, group.size()
+        self.patches = Patches()
         self._states = MetricStates(trainer, f, group, rule)
-        self._logged = LoggedMetrics(trainer, self._states)
+        self.patches.callback(self._states.release)
+        self._logged = LoggedMetrics(trainer, self._states, self.patches)
         self.agreement = self._states.agreement
         self.pooled = self._states.pooled
         self._cursor = cursor
         self.stream_starts = [0] * self.n  # of each rank's cursor, so that one rank can save them alone
-        self.termination = Termination(trainer)
-        self.requeue = Requeue(trainer)
+        self.termination = Termination(trainer, self.patches)
+        self.requeue = Requeue(trainer, self.patches)
         self._last_lrs: Numbers = {}
         self._sends_states = True  # before the next backward pass; all ranks have the same value
         self._wants_to_stop = self._has_failed = False
         self._evaluation_error: Exception | None = None  # since the last agreement
         for owner, name in internals.list_epoch_ends(trainer):
-            wrap_method(owner, name, self._agree_before_callbacks)
+            self.patches.wrap(owner, name, self._agree_before_callbacks)
 
     def _agree_before_callbacks(self, method: Method) -> None:
         self.agree_on_epoch()
@@ -53,14 +55,6 @@ class RunAgreement:
         """Agree only on the logged values of an epoch. Callbacks end it before the module does, and may read them."""
         rank_numbers = self.agreement.exchange(self._logged.collect_new_values(on_step=False))
         self._logged.write_agreed_values(rank_numbers, on_step=False, has_failed=self._has_failed)
-
-    def release(self) -> None:
-        for owner, name in internals.list_epoch_ends(self.trainer):
-            unwrap_method(owner, name)
-        self._logged.release()
-        self._states.release()
-        self.termination.release()
-        self.requeue.release()
 
     def note_failure(self, evaluation_error: Exception | None = None) -> None:
         """Note a missed step. Its error is raised later outside of `fit`, or if nearly all ranks have one."""
@@ -151,10 +145,6 @@ class RunAgreement:
             yield
         finally:
             self._states.is_served = True
-
-    def gather_counts(self, number: int) -> list[int]:
-        """Return a count of each rank, 0 for a rank that sends no count. Every rank must call this."""
-        return self.agreement.gather_counts(number)
 
     @contextmanager
     def exclude_from_metrics(self) -> Iterator[None]:

@@ -202,8 +202,7 @@ class RobustRanks(Base):
                 buffers.is_broadcast &= trainer.lightning_module.automatic_optimization
                 buffers.shared &= bool(self.f or trainer.lightning_module.automatic_optimization)
         if self._run is not None:
-            self._run.release()
-            self._failures.collectives.release()
+            self._run.patches.close()
         world: Any = dist.group.WORLD
         cursor = StreamCursor() if self._fetching is None else self._fetching.cursor
         self._run = RunAgreement(trainer, self.f, world, self.reducer._rule, cursor)
@@ -259,7 +258,7 @@ class RobustRanks(Base):
         dataloader = super().process_dataloader(dataloader)
         if self._run is not None and self._run.trainer.predicting and self._failures.is_sharded:
             length = find_length(dataloader)
-            checks.check_prediction_lengths(self._run.gather_counts(NO_LENGTH if length is None else length))
+            checks.check_prediction_lengths(self._run.agreement.gather_counts(NO_LENGTH if length is None else length))
         return dataloader
 
     # Steps
@@ -441,8 +440,7 @@ class RobustRanks(Base):
             self._backward_tracker.release()
         if self._run is not None:
             self._audit_logger.log_verdict()
-            self._run.release()
-            self._failures.collectives.release()
+            self._run.patches.close()
             self._run = self._hooks.failures = self.reducer.fault_log.trainer = None
             del self._failures  # it holds batches, and the process group, which cannot be pickled
         if self.lightning_module is not None:

@@ -13,7 +13,7 @@ from typing import Any
 
 from byzflow.common.torch_internals import set_signal_at_death_of_parent
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
+from byzflow_lightning.ddp.hooks import Method, Patches
 from byzflow_lightning.reducer.agreement import Numbers
 
 log = getLogger("byzflow_lightning")
@@ -34,22 +34,17 @@ def find_requeue_signal(trainer: Any) -> int | None:
 class Termination:
     """Hides SIGTERM from the Trainer until the ranks know of it. One rank is enough: it could as well exit."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, patches: Patches) -> None:
         self._trainer, self._connector = trainer, internals.get_signal_connector(trainer)
         self._signal_time: float | None = None
         self.has_incomplete_evaluation = False  # because it was overdue, or the signal has ended the loader's workers
         self._is_spawned = internals.is_spawned_rank(trainer)
         if trainer.state.fn != "predict":  # there, ranks agree on nothing
-            wrap_method(self._connector, internals.SIGTERM_HANDLER, self._note_signal)
+            patches.wrap(self._connector, internals.SIGTERM_HANDLER, self._note_signal)
             if hasattr(trainer.fit_loop.epoch_loop, internals.SIGTERM_BROADCAST):
-                wrap_method(trainer.fit_loop.epoch_loop, internals.SIGTERM_BROADCAST, self._stop_if_agreed)
+                patches.wrap(trainer.fit_loop.epoch_loop, internals.SIGTERM_BROADCAST, self._stop_if_agreed)
             if self._is_spawned:
-                wrap_method(trainer, internals.STAGE_METHOD, self._run_spawned_stage)
-
-    def release(self) -> None:
-        unwrap_method(self._connector, internals.SIGTERM_HANDLER)
-        unwrap_method(self._trainer.fit_loop.epoch_loop, internals.SIGTERM_BROADCAST)
-        unwrap_method(self._trainer, internals.STAGE_METHOD)
+                patches.wrap(trainer, internals.STAGE_METHOD, self._run_spawned_stage)
 
     def _stop_if_agreed(self, _broadcast: Method) -> None:
         """Replace Lightning's broadcast before each step. The ranks' messages on metrics already carry the signal."""

@@ -10,6 +10,7 @@ from torch import nn
 
 from byzflow.peers.module_state import ModuleState
 from byzflow.peers.module_warnings import format_names
+from byzflow_lightning.ddp.hooks import Patches
 
 log = getLogger("byzflow")
 
@@ -41,13 +42,14 @@ def warn_of_changing_arrays(trainer: Any, module: ModuleState) -> None:
 class DeferredAverage:
     """Takes the place of `update_parameters` in an AveragedModel, so that the average follows the mixed models."""
 
-    def __init__(self, average: Any, module: nn.Module) -> None:
+    def __init__(self, average: Any, module: nn.Module, patches: Patches) -> None:
         self.average = average
         self._module = module
         self.pending_updates = 0
         if average.n_averaged == 0:  # it is a copy from before the first common model
             self.copy_module()
         average.update_parameters = self._count_update
+        patches.callback(delattr, average, "update_parameters")
 
     def copy_module(self) -> None:
         self.average.module.load_state_dict(self._module.state_dict(), strict=False)  # it may omit frozen arrays
@@ -73,9 +75,6 @@ class DeferredAverage:
             self._module.load_state_dict(trained, strict=False)
             self.apply_updates()
             self._module.load_state_dict(self.average.module.state_dict(), strict=False)
-
-    def close(self) -> None:
-        del self.average.update_parameters
 
     def _count_update(self, module: nn.Module) -> None:
         self.pending_updates += 1

@@ -10,7 +10,7 @@ from typing import Any
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
+from byzflow_lightning.ddp.hooks import Method, Patches
 from byzflow_lightning.ddp.scores.monitors import ROBUST
 from byzflow_lightning.gossip.other_callbacks import find_callbacks
 
@@ -22,22 +22,21 @@ EQUAL_VALUE_RATIO = 1e-6  # a shuffled validation adds its batches in another or
 class Patience:
     """Discounts a validation that got an old model which they have counted. `saved` is a `state_dict`."""
 
-    def __init__(self, trainer: Any, saved: Mapping[str, Any], has_local: bool) -> None:
+    def __init__(self, trainer: Any, saved: Mapping[str, Any], has_local: bool, patches: Patches) -> None:
         self._trainer = trainer
         self._has_local = has_local
         self._is_validated = saved.get("is_validated", trainer.global_step > 0)
         self._is_old = saved.get("is_old", False)
         self._values: dict[str, float] = dict(saved.get("values", {}))
-        self._wrapped: list[tuple[Any, str]] = []
         keys = []
         for callback in find_callbacks(trainer, "EarlyStopping"):
             keys.append(callback.state_key)
-            self._wrap(callback, internals.EARLY_STOPPING_CHECK, partial(self._check_once, keys[-1], callback))
+            patches.wrap(callback, internals.EARLY_STOPPING_CHECK, partial(self._check_once, keys[-1], callback))
         for index, config in enumerate(trainer.lr_scheduler_configs):
             for path, scheduler in _find_plateau_schedulers(config.scheduler).items():
                 keys.append(f"scheduler {index}{path}")
-                self._wrap(scheduler, "step", partial(self._step_scheduler, keys[-1], config.monitor, scheduler))
-                self._wrap(scheduler, "state_dict", _remove_wrappers)
+                patches.wrap(scheduler, "step", partial(self._step_scheduler, keys[-1], config.monitor, scheduler))
+                patches.wrap(scheduler, "state_dict", _remove_wrappers)
         self._counted = set(saved.get("counted", keys))  # a Trainer that joins late has validated its model before
 
     def note_mix(self) -> None:
@@ -53,14 +52,6 @@ class Patience:
     def state_dict(self) -> dict[str, Any]:
         counts = {"counted": sorted(self._counted), "values": dict(self._values)}
         return counts | {"is_validated": self._is_validated, "is_old": self._is_old}
-
-    def close(self) -> None:
-        while self._wrapped:
-            unwrap_method(*self._wrapped.pop())
-
-    def _wrap(self, owner: Any, name: str, wrapper: Method) -> None:
-        wrap_method(owner, name, wrapper)
-        self._wrapped.append((owner, name))
 
     def _check_once(self, key: str, callback: Any, check: Method, trainer: Any) -> None:
         """Local layers change the value between two mixes, so it may pass a threshold, or cease to be finite."""

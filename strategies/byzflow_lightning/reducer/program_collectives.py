@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import wraps
 from typing import Any, TypeVar, cast
 
@@ -61,22 +61,15 @@ def hide_collectives(function: Function) -> Function:
     return cast(Function, run_hidden)
 
 
-def wrap_group_methods(group_class: type) -> Callable[[], None]:
-    """Let a class of process groups and the functional collectives call the listener. Return a function to undo it."""
-    originals = {
-        name: method for name, method in vars(group_class).items() if name.removeprefix("_").startswith(METHOD_PREFIXES)
-    }
-    for name in originals:
-        setattr(group_class, name, _wrap_group_method(getattr(group_class, name)))
+def wrap_group_methods(group_class: type, stack: ExitStack) -> None:
+    """Let a class of process groups and the functional collectives call the listener, until the stack closes."""
+    for name, method in list(vars(group_class).items()):
+        if name.removeprefix("_").startswith(METHOD_PREFIXES):
+            stack.callback(setattr, group_class, name, method)
+            setattr(group_class, name, _wrap_group_method(getattr(group_class, name)))
     if not _kernels:
         _kernels.append(call_before_functional_collectives(FUNCTIONAL_PREFIXES, note_collective))
-
-    def restore_methods() -> None:
-        _kernels.clear()
-        for name, method in originals.items():
-            setattr(group_class, name, method)
-
-    return restore_methods
+    stack.callback(_kernels.clear)
 
 
 def _wrap_group_method(method: Callable[..., Any]) -> Any:

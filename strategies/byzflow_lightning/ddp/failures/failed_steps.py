@@ -8,6 +8,7 @@ from secrets import randbits
 from typing import Any, NoReturn
 
 import torch
+import torch.distributed as dist
 
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.common.text.name_lists import join_names
@@ -21,6 +22,7 @@ from byzflow_lightning.ddp.loading.loader_workers import is_worker_death
 from byzflow_lightning.ddp.loading.loaders import MissingBatch
 from byzflow_lightning.ddp.run_agreement import RunAgreement
 from byzflow_lightning.reducer.faults.lasting_error import RESTART, is_group_error, is_lasting_error
+from byzflow_lightning.reducer.program_collectives import wrap_group_methods
 from byzflow_lightning.reducer.step_audit import TOO_FEW
 
 log = getLogger("byzflow_lightning")
@@ -48,9 +50,13 @@ class FailureHandler:
         self._has_loss = False  # whether a micro-batch has had a loss since the last step of an optimizer
         self._awaits_loss = False  # whether the gradient is unusable only because none has
         self._log_backoff = LogBackoff()
-        run_id = run.gather_counts(randbits(48))[0]  # that of rank 0; the store may hold keys of an earlier run
-        self.collectives = StepCollectives(run_id, not is_sharded, run.pooled.note_collective)
+        run_id = run.agreement.gather_counts(randbits(48))[
+            0
+        ]  # that of rank 0; the store may hold keys of an earlier run
+        self.collectives = StepCollectives(run_id, run.pooled.note_collective)
         run.pooled.is_sharded = is_sharded
+        if not is_sharded:
+            wrap_group_methods(type(dist.group.WORLD), run.patches)
 
     def move_or_repeat_batch(self, move: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:
         """Return the batch on its device. If it is missing or cannot be moved, return the last batch of this stage.
@@ -253,7 +259,7 @@ class FailureHandler:
         is_due = count > 0 and count % self._strategy.max_errors == 0
         if not is_due:
             return
-        is_idle = self.run.gather_counts(self._returned_none or self.own.has_data_ended)
+        is_idle = self.run.agreement.gather_counts(self._returned_none or self.own.has_data_ended)
         rejected = self._strategy.reducer.audit.rejected
         failed = [rank for rank in rejected if not is_idle[rank]]
         if len(failed) <= self.run.f:  # f ranks cannot end the run

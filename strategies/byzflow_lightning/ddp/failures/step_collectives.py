@@ -18,11 +18,9 @@ import torch.distributed as dist
 
 from byzflow.common.torch_internals import get_default_store
 from byzflow.errors import sanitize_line
-from byzflow_lightning.ddp.hooks import do_nothing
 from byzflow_lightning.reducer.program_collectives import (
     count_failed_exchanges,
     listen_to_collectives,
-    wrap_group_methods,
 )
 
 FIRST_CLAIMS = 8
@@ -31,9 +29,9 @@ STARTED, MISSED = "started", "missed"
 
 
 class StepCollectives:
-    """The claims of one rank until `release`. A pass is a step, or a backward pass. All ranks count them alike."""
+    """The claims of one rank. A pass is a step, or a backward pass. All ranks count them alike."""
 
-    def __init__(self, run_id: int, may_skip_steps: bool = True, on_start: Callable[[], None] = do_nothing) -> None:
+    def __init__(self, run_id: int, on_start: Callable[[], None]) -> None:
         self._on_start = on_start  # is called before each operation of a step
         self.has_left_others = False  # whether this rank ends the run while others wait elsewhere
         self._run_id = run_id
@@ -44,7 +42,6 @@ class StepCollectives:
         self._is_training = True
         self._has_communicated = {True: False, False: False}  # by `_is_training`
         self._failed_exchanges = count_failed_exchanges()  # before this pass
-        self.release = wrap_group_methods(type(dist.group.WORLD)) if may_skip_steps else do_nothing
 
     @property
     def has_communicated(self) -> bool:

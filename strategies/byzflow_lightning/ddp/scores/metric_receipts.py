@@ -9,23 +9,19 @@ from typing import Any
 import torch
 
 from byzflow_lightning import internals
+from byzflow_lightning.ddp.hooks import Method, Patches
 
 
 class ReceivedValues:
     """Adds the values to Lightning's results, until these are reset or this rank logs the name again."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, patches: Patches) -> None:
         self._trainer = trainer
         # By the id of the results, `on_step` and "log" or "callback"; then by name
         self._values: dict[tuple[int, bool, str], dict[str, torch.Tensor]] = defaultdict(dict)
         for results in internals.list_result_collections(trainer):
-            results.metrics = partial(self._collect_metrics, results)
-            results.reset = partial(self._reset_results, results)
-
-    def release(self) -> None:
-        for results in internals.list_result_collections(self._trainer):
-            vars(results).pop("metrics", None)
-            vars(results).pop("reset", None)
+            patches.wrap_around(results, "metrics", partial(self._collect_metrics, results))
+            patches.wrap_around(results, "reset", partial(self._reset_results, results))
 
     def add_value(self, name: str, value: float, on_step: bool, is_for_loggers: bool, is_for_callbacks: bool) -> None:
         results = internals.get_active_results(self._trainer)
@@ -42,15 +38,15 @@ class ReceivedValues:
             for reader in ("log", "callback"):
                 self._values[id(results), on_step, reader].pop(name, None)
 
-    def _collect_metrics(self, results: Any, on_step: bool) -> Any:
-        metrics = type(results).metrics(results, on_step)
+    def _collect_metrics(self, results: Any, collect: Method, on_step: bool) -> Any:
+        metrics = collect(on_step)
         if self._values:
             for reader in ("log", "callback"):
                 metrics[reader].update(self._values[id(results), on_step, reader])
         return metrics
 
-    def _reset_results(self, results: Any, metrics: bool | None = None, fx: str | None = None) -> None:
-        type(results).reset(results, metrics, fx)
+    def _reset_results(self, results: Any, reset: Method, metrics: bool | None = None, fx: str | None = None) -> None:
+        reset(metrics, fx)
         if fx is None:
             for key in [key for key in self._values if key[0] == id(results)]:
                 del self._values[key]

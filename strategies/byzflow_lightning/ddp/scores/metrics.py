@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -16,6 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from byzflow_lightning import internals
+from byzflow_lightning.ddp.hooks import Patches
 from byzflow_lightning.ddp.scores.metric_receipts import ReceivedValues
 from byzflow_lightning.ddp.scores.metric_states import MetricStates
 from byzflow_lightning.ddp.scores.monitors import ROBUST, find_monitored_names, strip_step_or_epoch
@@ -68,13 +68,13 @@ class RankValues(NamedTuple):
 
 
 class LoggedMetrics:
-    """Combines the values that the ranks' modules log. Lightning does not sync them until `release`.
+    """Combines the values that the ranks' modules log. Lightning does not sync them until the `patches` close.
 
     The result is Lightning's, over the ranks that are not excluded and, in `fit`, have a finite value. A value without
     `sync_dist` stays on its rank. A monitored "robust/NAME" is the trimmed mean of the ranks' own values.
     """
 
-    def __init__(self, trainer: Any, states: MetricStates) -> None:
+    def __init__(self, trainer: Any, states: MetricStates, patches: Patches) -> None:
         self.trainer = trainer
         self.states = states
         self.f = states.agreement.f
@@ -83,14 +83,9 @@ class LoggedMetrics:
         self._tensors: dict[str, Tensor] = {}
         self._started: tuple[list[NewValue], JoinedCopy] = [], JoinedCopy([])
         self.agreed_names: set[str] = set()  # in this step, or at the end of this epoch
-        self._received = ReceivedValues(trainer)
+        self._received = ReceivedValues(trainer, patches)
         for results in internals.list_result_collections(self.trainer):
-            results.log = partial(self._log_without_sync, type(results).log.__get__(results))
-
-    def release(self) -> None:
-        for results in internals.list_result_collections(self.trainer):
-            vars(results).pop("log", None)
-        self._received.release()
+            patches.wrap_around(results, "log", self._log_without_sync)
 
     def _log_without_sync(self, log: Any, *args: Any, sync_dist: bool = False, **options: Any) -> None:
         """Call Lightning's `log` with a marker as its function of sync, so that the value does not communicate.

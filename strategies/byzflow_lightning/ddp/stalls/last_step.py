@@ -20,6 +20,7 @@ from byzflow.errors import format_error
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.hooks import (
     Method,
+    Patches,
     do_nothing,
     replace_method,
     restore_attribute,
@@ -121,21 +122,16 @@ class LastStep:
         if resumed is not None:
             self._loader_states = deepcopy(resumed.loader_states)
             self.epoch_generators = resumed.epoch_generators
-        wrappers: list[tuple[Any, str, Method]] = [
-            (loop.epoch_loop, "advance", self._run_batch),
-            (loop.epoch_loop, "on_advance_end", self._run_validation),
-            (loop, "on_advance_end", self._end_epoch),
-            (loop, "on_run_end", self._end_training),
-            (trainer, "save_checkpoint", self._note_file),
-        ]
-        with ExitStack() as stack:
+        with Patches() as patches:
             if self.paths or find_requeue_signal(trainer) is not None:
-                begin_epoch = partial(self._begin_epoch, loop.epoch_loop.on_run_start)
-                stack.enter_context(replace_method(loop.epoch_loop, "on_run_start", begin_epoch))
+                patches.wrap_around(loop.epoch_loop, "on_run_start", self._begin_epoch)
             if self.paths and not self._is_sharded:
                 self._hooks = SaveHooks(trainer)
-                for owner, name, wrapper in wrappers:
-                    stack.enter_context(replace_method(owner, name, partial(wrapper, getattr(owner, name))))
+                patches.wrap_around(loop.epoch_loop, "advance", self._run_batch)
+                patches.wrap_around(loop.epoch_loop, "on_advance_end", self._run_validation)
+                patches.wrap_around(loop, "on_advance_end", self._end_epoch)
+                patches.wrap_around(loop, "on_run_end", self._end_training)
+                patches.wrap_around(trainer, "save_checkpoint", self._note_file)
             yield
 
     def _begin_epoch(self, start_loaders: Method, *args: Any) -> None:

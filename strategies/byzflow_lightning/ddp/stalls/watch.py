@@ -21,11 +21,9 @@ from byzflow.errors import format_error
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.hooks import (
     Method,
+    Patches,
     do_nothing,
     replace_method,
-    restore_attribute,
-    set_attribute,
-    unwrap_method,
 )
 from byzflow_lightning.ddp.loading.loader_workers import is_worker_death
 from byzflow_lightning.ddp.stalls import resume, stacks
@@ -66,7 +64,7 @@ class StallWatch:
         self._resume: resume.Resume | None = None
         if resume.KEY in (checkpoint := internals.get_loaded_checkpoint(trainer)):
             self._resume = resume.Resume(trainer, checkpoint, self._note_progress)
-        self._wrapped: list[tuple[Any, str]] = []
+        self._patches = Patches()
         self._last_step = LastStep(trainer, list_unfit_ranks)
         self.timer = StepTimer(trainer.strategy.root_device)
         own_file = find_fault_file(fault_log)
@@ -93,7 +91,7 @@ class StallWatch:
 
     def _time_inner_method(self, owner: Any, name: str, part: int) -> None:
         disable: Any = torch.compiler.disable  # with manual optimization, a compiled step calls this method
-        self._wrap_method(owner, name, disable(partial(self.timer.run_part, part)))
+        self._patches.wrap_around(owner, name, disable(partial(self.timer.run_part, part)))
 
     def end_own_backward(self) -> None:
         """Note that this rank has its gradients. The rest of the backward pass waits for the others."""
@@ -125,10 +123,7 @@ class StallWatch:
             self._member.client.close(self._member.beat_s)
             self._signals.close()
             self._error = None
-            while self._wrapped:
-                owner, name = self._wrapped.pop()
-                unwrap_method(owner, name)  # `AttackedDDP` wraps the step later
-                restore_attribute(owner, name)
+            self._patches.close()
         if error is not None:
             self._prepare_exception_checkpoints()
         self._last_step.forget()  # DDP's hook keeps this watch
@@ -146,26 +141,21 @@ class StallWatch:
 
     def _wrap_trainer(self) -> None:
         trainer = self._trainer
-        self._wrap_method(trainer, internals.STAGE_METHOD, self._run_stage)
-        self._wrap_method(trainer.fit_loop.epoch_loop, "advance", self._run_batch)
-        self._wrap_method(trainer.strategy, "training_step", partial(self.timer.run_part, FORWARD))
+        self._patches.wrap_around(trainer, internals.STAGE_METHOD, self._run_stage)
+        self._patches.wrap_around(trainer.fit_loop.epoch_loop, "advance", self._run_batch)
+        self._patches.wrap_around(trainer.strategy, "training_step", partial(self.timer.run_part, FORWARD))
         self._time_inner_method(trainer.strategy, "backward", BACKWARD)
         if trainer.strategy.root_device.type != "cpu":
             disable: Any = torch.compiler.disable
             val_loop = trainer.fit_loop.epoch_loop.val_loop
-            self._wrap_method(val_loop, internals.EVALUATION_END_METHOD, self.timer.run_after_mark)
+            self._patches.wrap_around(val_loop, internals.EVALUATION_END_METHOD, self.timer.run_after_mark)
             for layer in trainer.lightning_module.modules():
                 if isinstance(layer, torch.nn.SyncBatchNorm):
-                    self._wrap_method(layer, "forward", disable(partial(self._run_synced_layer, layer)))
+                    self._patches.wrap_around(layer, "forward", disable(partial(self._run_synced_layer, layer)))
         for callback in list_exception_checkpoints(trainer):
-            self._wrap_method(callback, "on_exception", partial(self._stop_before_checkpoint, callback))
+            self._patches.wrap_around(callback, "on_exception", partial(self._stop_before_checkpoint, callback))
         for thread in internals.list_process_observers():
-            self._wrap_method(thread, internals.KILL_METHOD, self._delay_kill)
-
-    def _wrap_method(self, owner: Any, name: str, wrapper: Method) -> None:
-        """Wrap a method around its present wrappers."""
-        set_attribute(owner, name, partial(wrapper, getattr(owner, name)))
-        self._wrapped.append((owner, name))
+            self._patches.wrap_around(thread, internals.KILL_METHOD, self._delay_kill)
 
     def _stop_before_checkpoint(
         self, callback: Any, _: Method, trainer: Any, module: Any, error: BaseException
