@@ -63,6 +63,6 @@ ROWS = (
     Row("`RobustServer`, few senders", *_SERVER, Size(6, 40, 12_000), Size(6, 8, 12_000), axes=()),
     Row("`RobustServer`, many senders", *_SERVER, Size(120, 24, 12_000), Size(100, 10, 12_000)),
     Row(
-        "`Federation`, a mesh", time_mesh, "`f=0`", partial(time_mesh, f=0), Size(36, 12, 1_500), Size(8, 5, 1_500), 2.5
+        "`Federation`, a mesh", time_mesh, "`f=0`", partial(time_mesh, f=0), Size(36, 8, 1_500), Size(8, 5, 1_500), 2.5
     ),
 )
