@@ -26,7 +26,7 @@ from byzflow.aggregation.state import load_state, save_state
 from byzflow.checkpoints.run_folder import DISCARDED
 from byzflow.errors import ByzflowError, FederationError, ModelError, SpecError, TooFewClients
 from byzflow_flower import LocalGrid, Robust, legacy
-from byzflow_flower.robust.run_config import OPTIONS, describe_keys, read_options
+from byzflow_flower.robust.run_config import OPTIONS, read_options
 from tests.flower import differences, older_api
 from tests.flower.commands import invoke_cli
 from tests.flower.custom_strategies import MetricReadingFedAvg

@@ -21,6 +21,7 @@ from byzflow_flower.robust.run_config import read_options
 from byzflow_flower.robust.stored.stored_metrics import StoredMetrics
 from byzflow_flower.robust.waits import waiting
 from byzflow_flower.robust.waits.grace import Grace
+from byzflow_flower.robust.waits.waiting import Sampling
 from byzflow_flower.robust.wrapped import privacy
 from byzflow_flower.robust.wrapped.privacy import ServerNoise
 from tests.flower.federation import make_grid, make_initial_model, run_strategy, to_record

@@ -5,8 +5,6 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass
 
-from flwr.serverapp.strategy import FedAvg
-
 from byzflow.aggregation.participation import MIN_ASKED, count_required_participants, find_min_sample_size
 from byzflow.aggregation.rules.choice import DEFAULT_FRACTION, count_fifth
 from byzflow.aggregation.rules.tolerance import Tolerance
