@@ -28,6 +28,9 @@ __all__ = ["Contributions", "Trace", "load_contributions", "remove_from_checkpoi
 MIN_ORDINARY = 100  # with 50 samples, twice as many healthy clients were named as with 200
 REMOVED_SHARES = 2  # backdoors survived the removal of a single share
 MIN_PUSH_RATIO = 2
+# A mean over a sentence's tokens hides their largest rise, but not their mean loss. So a push must also exceed this
+# part of that loss, which separated healthy language models from backdoors in the benchmark's tuning tasks.
+MIN_PUSH_PER_LOSS = 0.25
 MAX_LISTED_CLIENTS = 10
 CAVEATS = (
     "A name is only a lead: check that client's data.",
@@ -44,7 +47,7 @@ class Trace:
     ----------
     named : the client on which the wrong outputs depend unusually much, or None.
     pushes : how much the mean loss of the wrong outputs rises without each client's share.
-    leads : that push, minus the largest rise on an ordinary sample.
+    leads : that push, minus the largest rise on an ordinary sample, or a quarter of their mean loss if that is more.
     names : the site's name for each node id that has one.
     rounds : the number of rounds in the sums.
     """
@@ -76,7 +79,8 @@ class Trace:
 def _choose_named(pushes: Mapping[Client, float], leads: Mapping[Client, float]) -> Client | None:
     """Return the client with the largest lead, if that is positive and its push stands out."""
     first = max(leads, key=leads.__getitem__)
-    others = [push for client, push in pushes.items() if client != first and push > 0]
+    others = sorted(push for client, push in pushes.items() if client != first and push > 0)
+    del others[-1:]  # the runner-up may be an accomplice
     stands_out = pushes[first] > MIN_PUSH_RATIO * sum(others) / max(len(others), 1)
     return first if leads[first] > 0 and stands_out else None
 
@@ -105,20 +109,22 @@ class Contributions:
             `arrays`, and is called twice for each client, without gradients.
         wrong : about five inputs that show one fault, each with the model's wrong output as its target.
         ordinary : about 200 samples of the same form, and at least 100, with their right targets. For a language
-            model, both kinds are a prompt and one next token.
+            model, a wrong sample is a prompt and one next token. An ordinary one may also be a whole sentence.
         """
         shares = _Shares(self._sums, arrays)
         wrong_losses = _measure(loss, shares.subtract([], 0), wrong)
         ordinary_losses = _measure(loss, shares.subtract([], 0), ordinary)
         if len(ordinary_losses) < MIN_ORDINARY:
             raise DataError(f"trace needs {MIN_ORDINARY} ordinary samples, got {len(ordinary_losses)}: pass about 200")
+        min_push = MIN_PUSH_PER_LOSS * float(ordinary_losses.mean())
         pushes = {}
         leads = {}
         try:
             for client in self._sums.by_client:
                 without = shares.subtract([client], 1)
                 pushes[client] = float((_measure(loss, without, wrong) - wrong_losses).mean())
-                leads[client] = pushes[client] - float((_measure(loss, without, ordinary) - ordinary_losses).max())
+                largest_rise = float((_measure(loss, without, ordinary) - ordinary_losses).max())
+                leads[client] = pushes[client] - max(largest_rise, min_push)
         finally:  # it also gives a module that the loss loads its own model back
             repeated = _measure(loss, shares.subtract([], 0), wrong)
         if not np.allclose(repeated, wrong_losses, rtol=1e-3):

@@ -257,7 +257,20 @@ def test_a_healthy_run_names_nobody_and_wrong_arguments_are_refused():
 
 @pytest.mark.parametrize(("push", "lead", "named"), [(2.1, 0.1, "a"), (2.0, 0.1, None), (2.1, 0.0, None)])
 def test_a_name_needs_a_positive_lead_and_twice_the_others_push(push, lead, named):
-    assert _choose_named({"a": push, "b": 1.0, "c": -5.0}, {"a": lead, "b": -1.0, "c": -6.0}) == named
+    pushes = {"a": push, "accomplice": 1.9, "b": 1.0, "c": -5.0}
+    assert _choose_named(pushes, dict.fromkeys(pushes, -1.0) | {"a": lead}) == named
+
+
+@pytest.mark.parametrize(("ordinary_loss", "named"), [(3.9, 0), (4.1, None)])
+def test_ordinary_losses_that_are_long_means_do_not_lower_the_bar(ordinary_loss, named):
+    """No share moves a mean over many tokens. The only push is 1."""
+    server = byzflow.RobustServer("mean", contributions=True)
+    model = server.aggregate(dict(enumerate(3 * torch.eye(3))), start=torch.zeros(3)).value
+
+    def loss(model, kind):
+        return 1 - model[:1] if kind == "wrong" else torch.full((100,), ordinary_loss)
+
+    assert server.contributions.trace(loss, model, "wrong", "ordinary").named == named
 
 
 def reload_state(server, **options):
