@@ -129,6 +129,8 @@ class Contributions:
             repeated = _measure(loss, shares.subtract([], 0), wrong)
         if not np.allclose(repeated, wrong_losses, rtol=1e-3):
             raise DataError("loss gave two results for the same model and samples: call eval() on the module")
+        if not any(pushes.values()):
+            raise DataError("loss gave one result for all models: compute it with its first argument, the arrays")
         named = _choose_named(pushes, leads)
         order = sorted(pushes, key=pushes.__getitem__, reverse=True)
         return Trace(
@@ -164,7 +166,8 @@ def remove_from_checkpoint(
     """Make the new folder `to`, which resumes the run with the model of `Contributions.remove`.
 
     Return the arguments of `Robust` that do so without these clients: `checkpoint`, `exclude_nodes` and
-    `contributions`. Stop the server first. No existing file changes, and the new folder keeps all sums.
+    `contributions`. Stop the server first. No existing file changes. The new folder lacks these clients' sums, and the
+    kept rounds of the trained model, so neither a second removal nor a rollback can spoil it.
     """
     file = Path(checkpoint).absolute() / FLOWER_FILE
     saved = load_state(file)
@@ -174,11 +177,12 @@ def remove_from_checkpoint(
         cleaned = Contributions(sums).remove(saved["model"], nodes)
         saved["strategy"] = _replace_copies(saved["strategy"], saved["model"], cleaned)
         saved["model"] = cleaned
+        sums.by_client = {client: total for client, total in sums.by_client.items() if client not in nodes}
+        saved["kept"]["memory"][CONTRIBUTIONS] = sums.state_dict()
         history = read_suspect_history(saved) or SuspectHistory()
         history.excluded = list(dict.fromkeys(map(str, [*history.excluded, *nodes])))
         saved.setdefault(NOTES, {})[SUSPECT_HISTORY] = history.to_json()
-    # The last kept round has the model before the removal. The resumed run keeps its own.
-    write_folder(file, saved, Path(to).absolute(), last_kept=saved["rounds"] - 1)
+    write_folder(file, saved, Path(to).absolute(), last_kept=0)
     return {"checkpoint": str(to), "exclude_nodes": list(map(int, history.excluded)), "contributions": True}
 
 
@@ -203,7 +207,7 @@ def _replace_copies(value: Any, model: Mapping[str, Any], cleaned: Mapping[str, 
 
 def _find_clients(sums: Sums, clients: Collection[Client | None]) -> list[Client]:
     """Return the ids of these clients, each once. Raises ArgumentError for one without a sum of its own."""
-    if not isinstance(clients, Iterable) or isinstance(clients, str):
+    if not isinstance(clients, Collection) or isinstance(clients, str) or not len(clients):
         raise ArgumentError(f"clients must be a list, such as [result.named], got {clients!r:.80}")
     own = [client for client in sums.by_client if client != SHARED]
     found = []
@@ -222,7 +226,7 @@ class _Shares:
     """The clients' shares in one model. Unlike the sums, they add up to its change under server momentum too."""
 
     def __init__(self, sums: Sums, model: Any, copies_all: bool = False) -> None:
-        if not sums.shapes:
+        if not (sums.shapes and sums.by_client):
             raise ModelError("the contributions are empty, because no round has changed the model: train first")
         self._sums = sums
         self._template = model

@@ -26,13 +26,13 @@ if TYPE_CHECKING:
 @click.argument("folder", type=click.Path(path_type=Path))
 @click.option("--round", "number", metavar="N", type=click.IntRange(0), help="Use the last kept round up to this one.")
 @click.option(
-    "--without", "site", metavar="SITE",
+    "--without", "sites", metavar="SITE", multiple=True,
     help="Use the last kept round before this site first counted, exclude the site, and list the files that still hold "
     "something of it. SITE is its name, its node id, or the id that it reports, such as client-id=3.",
 )  # fmt: skip
 @click.option("--to", "target", type=click.Path(path_type=Path), help="The new folder. Default: FOLDER-from-N.")
 @click.option("--json", "as_json", is_flag=True, help="Print the result of --without as JSON.")
-def command(folder: Path, number: int | None, site: str | None, target: Path | None, as_json: bool) -> None:
+def command(folder: Path, number: int | None, sites: tuple[str, ...], target: Path | None, as_json: bool) -> None:
     """List a run's checkpoints and suspects. With --round or --without, create a new folder to resume from.
 
     FOLDER is the checkpoint of Robust in Flower, or of the server of `byzflow node`. The run needs keep_checkpoints.
@@ -40,6 +40,9 @@ def command(folder: Path, number: int | None, site: str | None, target: Path | N
     """
     from byzflow.checkpoints.run_folder import FEDERATION_FILE, FLOWER_FILE, list_kept_rounds
 
+    if len(sites) > 1:
+        raise ByzflowError(f"--without takes one site, got {len(sites)}: repeat the command on the new folder")
+    site = sites[0] if sites else None
     if site is not None and number is not None:
         raise ByzflowError(f"--without chooses the round itself: remove --round {number}")
     if site is None and as_json:

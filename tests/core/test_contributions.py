@@ -240,6 +240,7 @@ def test_a_healthy_run_names_nobody_and_wrong_arguments_are_refused():
         (lambda *args: loss(*args).mean(), "each sample"),
         (lambda *args: loss(*args) / 0, "finite"),
         (lambda *args: loss(*args) + torch.rand(1), "eval"),
+        (lambda _, samples: loss(model, samples), "first argument"),
         (lambda *args: loss(*args)[:99], "100 ordinary samples, got 99"),
     ]:
         with pytest.raises(DataError, match=text):

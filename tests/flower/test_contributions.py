@@ -14,7 +14,7 @@ from safetensors.numpy import load_file
 import byzflow
 from byzflow.aggregation import contributions as sums_module
 from byzflow.checkpoints.run_folder import FLOWER_FILE, list_kept_rounds
-from byzflow.errors import CheckpointError, SpecError
+from byzflow.errors import ArgumentError, CheckpointError, SpecError
 from byzflow_flower import LocalGrid, Robust, legacy
 from tests.flower.commands import invoke_cli
 from tests.flower.federation import (
@@ -128,7 +128,11 @@ def test_a_new_folder_resumes_with_the_cleaned_model_and_without_the_site(kind, 
     assert files == {file: file.read_bytes() for file in source.rglob("*") if file.is_file()}
     cleaned = robust.contributions.remove(model, [102])
     np.testing.assert_equal(load_file(target / "global_model.safetensors"), cleaned)
-    assert list(list_kept_rounds(target / FLOWER_FILE)) == ([0, 1, 2] if keeps else [])
+    assert list(list_kept_rounds(target / FLOWER_FILE)) == ([0] if keeps else [])  # later ones would bring it back
+    with pytest.raises(ArgumentError, match="no sum of its own"):
+        byzflow.remove_from_checkpoint(target, ["Leeds"], tmp_path / "twice")
+    with pytest.raises(ArgumentError, match=r"got \[\]"):
+        byzflow.remove_from_checkpoint(source, [], tmp_path / "nobody")
     with pytest.raises(CheckpointError, match="exists already"):
         byzflow.remove_from_checkpoint(source, [102], target)
 
@@ -163,6 +167,11 @@ def test_pickles_copies_and_the_run_config_keep_the_option():
     run_strategy(robust, make_grid(), 2)
     for other in (pickle.loads(pickle.dumps(robust)), copy.deepcopy(robust)):
         np.testing.assert_equal(read_sums(other.contributions), read_sums(robust.contributions))
+
+
+def test_the_older_api_refuses_a_checkpoint_before_training(tmp_path):
+    with pytest.raises(SpecError, match="checkpoint needs the Message API"):
+        legacy.Robust(older.FedAvg(), checkpoint=tmp_path)
 
 
 def test_the_older_api_keeps_sums_by_client_id(tmp_path):

@@ -64,6 +64,7 @@ def test_the_new_folder_ends_as_a_run_that_a_late_site_never_joined(audit, tmp_p
     resumed = train(result["folder"], GridWithSchedule({}), audit=audit, exclude_nodes=[LEEDS])
     expected = train(tmp_path / "other", GridWithSchedule({LEEDS: ()}), audit=audit)
     np.testing.assert_equal(to_numpy(resumed.arrays), to_numpy(expected.arrays))
+    assert withdraw(tmp_path / "run", "Leeds", "--to", tmp_path / "again")["files"] == result["files"]
 
 
 @pytest.mark.medium
@@ -128,6 +129,7 @@ def test_an_unknown_site_and_a_given_round_are_refused(tmp_path):
         ("--without", "Leds"): "Leeds",
         ("--without", "Leeds", "--round", 0): "--round 0",
         ("--json",): "--without",
+        ("--without", "101", "--without", "Leeds"): "one site",
     }
     for options, text in cases.items():
         result = invoke_cli("rewind", tmp_path / "run", *options)
