@@ -16,7 +16,7 @@ from byzflow.cli import group
 from byzflow.errors import ByzflowError, NoPrivacy, SpecError, WorkerDied
 from byzflow_flower.cli import runs
 from byzflow_flower.cli.progress import Progress
-from byzflow_flower.cli.run_graph import Run, start_runs
+from byzflow_flower.cli.run_pool import Run, start_runs
 from tests.flower.polling import wait_until
 from tests.flower.unprotected_app import app_folder as app_folder
 from tests.flower_home import CAN_FIND_PROCESSES, find_processes_with_env

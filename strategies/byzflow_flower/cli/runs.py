@@ -23,7 +23,7 @@ from byzflow.errors import SpecError
 from byzflow.registry.auto import names_auto
 from byzflow.registry.plugins import AUTO, GROUP, installed
 from byzflow_flower.audit.round_audit import RoundAudit
-from byzflow_flower.cli.run_graph import RoundCallback, Run, RunListener, start_runs
+from byzflow_flower.cli.run_pool import RoundCallback, Run, RunListener, start_runs
 from byzflow_flower.digits.client_app import app
 from byzflow_flower.digits.server_app import run_federation
 from byzflow_flower.digits.settings import VALIDATED, Settings

@@ -35,7 +35,7 @@ from byzflow.learning.attacks.job_attack import check_app_can_poison
 from byzflow.registry.plugins import AUTO
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.audit.round_audit import RoundAudit
-from byzflow_flower.cli.run_graph import RoundCallback, Run, start_runs
+from byzflow_flower.cli.run_pool import RoundCallback, Run, start_runs
 from byzflow_flower.cli.runs import Cell, Outcome, Plan, ProgressListener, silence_flower_log, use_one_thread
 from byzflow_flower.cli.try_loss import NoLoss
 from byzflow_flower.cli.try_run import PLAIN as PLAIN

@@ -23,7 +23,7 @@ from byzflow.registry.plugins import AUTO
 from byzflow_flower import legacy
 from byzflow_flower.arrays.parameters import to_record
 from byzflow_flower.audit.round_audit import RoundAudit
-from byzflow_flower.cli.run_graph import RoundCallback
+from byzflow_flower.cli.run_pool import RoundCallback
 from byzflow_flower.cli.runs import Plan
 from byzflow_flower.cli.try_advice import write_advice
 from byzflow_flower.cli.try_legacy import AttackedStrategy, convert_history, evaluate_record

@@ -1,4 +1,4 @@
-"""The independent runs of `byzflow demo` and `byzflow try`: one after the other here, or as a graph on a pool."""
+"""The independent runs of `byzflow demo` and `byzflow try`: one after the other here, or at once on a pool."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from logging.handlers import BufferingHandler
 from typing import Any, Generic, Protocol, TypeVar
 
 from byzflow.actors.pool import ActorPool, ActorPoolConfig
+from byzflow.actors.subtask import SubTask
 from byzflow.common.blocking import BlockingLoop
 from byzflow.errors import ActorError, ByzflowError, format_error
-from byzflow.graph import CallableOp, ComputationGraph, GraphBuilder, NodeScheduler
 
 T = TypeVar("T")
 log = logging.getLogger("byzflow")
@@ -63,8 +63,8 @@ def start_runs(
     if workers is None:
         yield train_here
         return
-    with closing(_RunGraph(runs, workers, listener)) as graph, redirect_stdout(sys.stderr):  # Ray may print
-        yield graph.wait_for_result if graph.start() else train_here
+    with closing(_RunPool(runs, workers, listener)) as pool, redirect_stdout(sys.stderr):  # Ray may print
+        yield pool.wait_for_result if pool.start() else train_here
 
 
 @dataclass
@@ -93,8 +93,8 @@ def _train_on_worker(run: Run[Any]) -> _Report:
     return report
 
 
-class _RunGraph:
-    """A graph with two steps for each run: one trains on the pool, and one stores the report here."""
+class _RunPool:
+    """The runs as tasks of a pool. They are handed to workers only while the caller waits for a result."""
 
     def __init__(self, runs: Sequence[Run[Any]], workers: ActorPoolConfig, listener: RunListener) -> None:
         self._runs = runs
@@ -102,9 +102,8 @@ class _RunGraph:
         self._listener = listener
         self._pool = ActorPool(workers)
         self._loop = BlockingLoop()
-        self._reports: dict[Run[Any], _Report] = {}
-        self._has_changed = asyncio.Event()
-        self._task: asyncio.Task[Any] | None = None
+        self._tasks: dict[Run[Any], asyncio.Task[_Report | Exception]] = {}
+        self._finished_costs: list[float] = []
 
     def start(self) -> bool:
         """Start the workers. Return False, with a warning, if this machine starts no process."""
@@ -119,8 +118,9 @@ class _RunGraph:
         return True
 
     def wait_for_result(self, run: Run[Any]) -> Any:
-        self._loop.run(self._wait_for_report(run))
-        report = self._reports[run]
+        report = self._loop.run(self._wait_for_report(run))
+        if isinstance(report, Exception):
+            raise report
         for message, category in report.warnings:
             warnings.warn(message, category, stacklevel=1)
         for level, line in report.log_lines:
@@ -130,40 +130,23 @@ class _RunGraph:
         return report.result
 
     def close(self) -> None:
-        with closing(self._loop):  # the pool first: a cancelled graph would wait for its running steps
+        with closing(self._loop):  # the pool first: a cancelled task leaves its worker running
             self._loop.run(self._pool.shutdown())
 
-    async def _wait_for_report(self, run: Run[Any]) -> None:
-        if self._task is None:
-            self._task = asyncio.create_task(self._run_graph())
-        while run not in self._reports:
-            if self._task.done():
-                raise self._task.result()
-            self._has_changed.clear()
-            await self._has_changed.wait()
+    async def _wait_for_report(self, run: Run[Any]) -> _Report | Exception:
+        if not self._tasks:
+            ordered = sorted(self._runs, key=lambda run: -run.cost)  # a long run at the end would leave workers idle
+            self._tasks = {planned: asyncio.create_task(self._train(planned)) for planned in ordered}
+        return await asyncio.shield(self._tasks[run])
 
-    async def _run_graph(self) -> Exception | None:
-        """Return the error that ended the graph. It is not raised, because nobody waits for it after `close`."""
+    async def _train(self, run: Run[Any]) -> _Report | Exception:
+        """Return the report, or the pool's error. That is not raised, because nobody waits for it after `close`."""
+        subtask = SubTask(_train_on_worker, (run,), name=f"{run.attack} against {run.aggregator}")
         try:
-            await NodeScheduler(self._build_graph(), pool=self._pool).run()
+            report: _Report = await self._pool.run_subtask(subtask)
         except Exception as error:
             return error
-        finally:
-            self._has_changed.set()
-        return None
-
-    def _build_graph(self) -> ComputationGraph:
-        builder = GraphBuilder()
-        outputs = []
-        for run in sorted(self._runs, key=lambda run: -run.cost):  # a long run at the end would leave workers idle
-            training = CallableOp(partial(_train_on_worker, run), on_pool=True)
-            training.name = f"{run.attack} against {run.aggregator}"
-            outputs.append(builder.node(partial(self._store_report, run), report=builder.node(training)))
-        return builder.build(*outputs)
-
-    async def _store_report(self, run: Run[Any], report: _Report) -> None:
-        self._reports[run] = report
-        self._has_changed.set()
-        if len(self._reports) >= self._pool.size:  # until then, most of the work done is in unfinished runs
-            finished_cost = sum(finished.cost for finished in self._reports)
-            self._listener.on_pool_progress(finished_cost / sum(planned.cost for planned in self._runs))
+        self._finished_costs.append(run.cost)
+        if len(self._finished_costs) >= self._pool.size:  # until then, most of the work done is in unfinished runs
+            self._listener.on_pool_progress(sum(self._finished_costs) / sum(planned.cost for planned in self._runs))
+        return report
