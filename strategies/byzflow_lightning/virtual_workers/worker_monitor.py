@@ -13,11 +13,7 @@ from byzflow import Aggregation, Operator
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning.reducer.exchange.reduction import Reduction
 from byzflow_lightning.reducer.faults.evidence import load_evidence, save_evidence
-from byzflow_lightning.reducer.faults.fault_log import (
-    FaultLog,
-    judge_ranks,
-    simulate_ranks,
-)
+from byzflow_lightning.reducer.faults.fault_log import FaultLog, judge_ranks, simulate_ranks
 from byzflow_lightning.reducer.faults.rank_statistics import choose_sketch_width
 from byzflow_lightning.reducer.faults.reduction_monitor import (
     WEIGH_EVERY_STEPS,

@@ -50,9 +50,7 @@ class FailureHandler:
         self._has_loss = False  # whether a micro-batch has had a loss since the last step of an optimizer
         self._awaits_loss = False  # whether the gradient is unusable only because none has
         self._log_backoff = LogBackoff()
-        run_id = run.agreement.gather_counts(randbits(48))[
-            0
-        ]  # that of rank 0; the store may hold keys of an earlier run
+        run_id = run.agreement.gather_counts(randbits(48))[0]  # rank 0's; the store may hold keys of an earlier run
         self.collectives = StepCollectives(run_id, run.pooled.note_collective)
         run.pooled.is_sharded = is_sharded
         if not is_sharded:

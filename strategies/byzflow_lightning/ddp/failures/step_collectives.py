@@ -18,10 +18,7 @@ import torch.distributed as dist
 
 from byzflow.common.torch_internals import get_default_store
 from byzflow.errors import sanitize_line
-from byzflow_lightning.reducer.program_collectives import (
-    count_failed_exchanges,
-    listen_to_collectives,
-)
+from byzflow_lightning.reducer.program_collectives import count_failed_exchanges, listen_to_collectives
 
 FIRST_CLAIMS = 8
 MAX_CAUSE_CHARS = 400

@@ -19,12 +19,7 @@ import torch.distributed as dist
 from byzflow.common.torch_internals import get_default_store
 from byzflow.errors import format_error
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.hooks import (
-    Method,
-    Patches,
-    do_nothing,
-    replace_method,
-)
+from byzflow_lightning.ddp.hooks import Method, Patches, do_nothing, replace_method
 from byzflow_lightning.ddp.loading.loader_workers import is_worker_death
 from byzflow_lightning.ddp.stalls import resume, stacks
 from byzflow_lightning.ddp.stalls.judge import Judge

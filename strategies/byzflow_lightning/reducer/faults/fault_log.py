@@ -420,10 +420,8 @@ def judge_ranks(
     if is_compared and len(fault_log._places) == 2:
         verdict = replace(verdict, checks=TWO_RANKS)
     last_steps = {key: step for key, (step, _) in fault_log.training.episodes.items()}
-    for (
-        rank,
-        step,
-    ) in fault_log.training.suspects.items():  # an exclusion is reported once, and lasts until the rank returns
+    # An exclusion is reported once, and lasts until the rank returns.
+    for rank, step in fault_log.training.suspects.items():
         if last_steps.get((rank, EXCLUDED), -1) > last_steps.get((rank, RETURNED), -1):
             last_steps[rank, EXCLUDED] = step
     return judge_faults(fault_log.training.faults, verdict, last_steps)
