@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from contextlib import suppress
 
 import msgspec
 
@@ -45,20 +44,6 @@ class Report(msgspec.Struct, frozen=True):
     refused: str = ""
 
 
-@dataclass(frozen=True)
-class UcxWorker:
-    port: int
-    token: bytes
-    _report_task: asyncio.Task[None]
-
-    async def wait_until_ended(self, link: Link) -> None:
-        closed = asyncio.create_task(_wait_until_closed(link))
-        try:
-            await asyncio.wait({closed, self._report_task}, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            closed.cancel()
-
-
 class UcxWorkers:
     """Starts a process for each worker."""
 
@@ -67,14 +52,11 @@ class UcxWorkers:
         self._peer_limits = peer_limits
 
     async def serve(self, link: Link, name: str, count_refusal: CountRefusal) -> None:
-        """Send the peer the port and the token of its worker, and wait until one of the two ends."""
-        async with self._start_worker(name, link.peer, count_refusal) as worker:
-            await link.send(Frame(UCX_PURPOSE, WIRE_VERSION, [worker.port, worker.token]))
-            await worker.wait_until_ended(link)
+        """Start a process that listens, send the peer its port and token, and wait until one of the two ends.
 
-    @asynccontextmanager
-    async def _start_worker(self, name: str, peer: str, count_refusal: CountRefusal) -> AsyncIterator[UcxWorker]:
-        """Start a process that listens, and end it with the block. Refused connections are counted."""
+        Refused connections are counted.
+        """
+        peer = link.peer
         try:
             process, control = start_child(MAIN)
         except OSError as error:
@@ -93,7 +75,12 @@ class UcxWorkers:
             if not first.port:
                 raise ActorError(f"no UCX here: {first.refused or 'its process did not start'}")
             report_task = asyncio.create_task(_forward_refusals(reports, lambda reason: count_refusal(peer, reason)))
-            yield UcxWorker(first.port, job.token, report_task)
+            await link.send(Frame(UCX_PURPOSE, WIRE_VERSION, [first.port, job.token]))
+            closed = asyncio.create_task(_wait_until_closed(link))
+            try:
+                await asyncio.wait({closed, report_task}, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                closed.cancel()
         finally:
             ending = asyncio.create_task(_stop_process(process, writer, report_task))
             try:
