@@ -63,5 +63,5 @@ def stretch_without_loss(updates: Updates, clipping: Clipping, factors: Floats, 
 def _compute_justified_stretch(examples: Floats, is_reply: Mask) -> float:
     """Return the most that unequal counts and missing replies explain. More would restore an attacker's boost."""
     counts = examples[is_reply]
-    inequality = float(counts.max()) / max(median(counts.tolist()), TINY)
+    inequality: float = float(counts.max()) / max(median(counts.tolist()), TINY)
     return inequality / float(is_reply.mean())

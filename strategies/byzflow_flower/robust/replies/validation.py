@@ -70,7 +70,7 @@ class Reply:
     @cached_property
     def values(self) -> dict[str, Any]:
         """The client's metrics, in either of Flower's APIs."""
-        older = select_records(self.message.content, ConfigRecord).get(REPORTED, {})
+        older: Any = select_records(self.message.content, ConfigRecord).get(REPORTED, {})
         return dict(chain(older.items(), self.metrics.items()))
 
     def release_arrays(self) -> None:
