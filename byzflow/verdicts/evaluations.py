@@ -124,7 +124,7 @@ class ScoreGaps:
             deviation = statistics.median_low(abs(value - median) for value in values.values())
             for name, value in values.items():
                 _, _, evaluations = self.gaps.pop((name, metric), (0, 0, 0))
-                if _is_far(value, median, deviation, reports[name]):
+                if _is_far(metric, median, deviation, reports[name]):
                     self.gaps[name, metric] = value, median, evaluations + 1
         texts = self._describe_participants() if self.num_evaluations >= MIN_FAR_EVALUATIONS else {}
         new = [name for name in texts if name not in self.announced]
@@ -150,10 +150,12 @@ class ScoreGaps:
         return texts
 
 
-def _is_far(value: float, median: float, deviation: float, report: Mapping[str, float]) -> bool:
+def _is_far(metric: str, median: float, deviation: float, report: Mapping[str, float]) -> bool:
     """A site tests on the same samples in each round, so their chance does not average out."""
+    value = report[metric]
     samples = max(1, report.get("samples", report.get(EXAMPLES, math.inf)))
-    if samples < math.inf and 0 <= value < median <= 100 and _is_low_score(value, median, samples):
+    may_be_score = 0 <= value < median <= 100 and not LOSS_NAME.search(metric)
+    if may_be_score and samples < math.inf and _is_low_score(value, median, samples):
         return True  # also where the others differ widely, as their Dice or F1 does
     if EXAMPLES in report:  # one of Flower's examples may be a whole scan
         samples = max(samples, MIN_SITE_SAMPLES)

@@ -82,6 +82,14 @@ def test_a_site_is_far_only_beyond_chance_and_the_usual_spread(others, own, exam
     assert list(gaps.gaps) == ([("site 0", "x")] if is_far else [])
 
 
+@pytest.mark.parametrize(("metric", "is_far"), [("f1", True), ("eval_loss", False), ("rmse", False)])
+def test_a_low_loss_within_the_usual_spread_is_no_low_score(metric, is_far):
+    gaps = ScoreGaps()
+    values = [0.3, 0.6, 0.7, 0.8, 0.9, 0.95]
+    gaps.add({f"site {k}": {"examples": 100, metric: value} for k, value in enumerate(values)})
+    assert bool(gaps.gaps) == is_far
+
+
 def find_suspects(own, others, excluded=(0,), column="test_losses"):
     """Return the suspects after sender 0 has reported these losses. The exclusions alone are weak evidence."""
     rng = np.random.default_rng(0)
