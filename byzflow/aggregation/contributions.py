@@ -99,9 +99,13 @@ class Sums:
 
     def book_round(
         self, parts: list[Part], start: Arrays, step: Arrays, divisors: Mapping[Any, float], operator: Operator
-    ) -> None:
-        """Add a round, and empty its `parts`. An array of `step` is that of its last part, over its divisor."""
+    ) -> list[str]:
+        """Add a round, empty its `parts`, and return the changed arrays that found no room.
+
+        An array of `step` is that of its last part, over its divisor.
+        """
         pending = set(step)
+        omitted = []
         if averages_statistics(operator):  # a removal could make a variance negative
             pending.difference_update(find_statistics(start))
         while parts:
@@ -113,7 +117,9 @@ class Sums:
             pending.difference_update(leaves)
             new = [name for name in leaves if name not in self.shapes]
             if changed := [name for name in new if _is_changed(step[name], rows, leaves[name], terms)]:
-                self._add_arrays({name: start[name] for name in changed})
+                senders_by_leaf = (ArrayPasses(rows).norms.l2 > 0).sum(1)
+                changed.sort(key=lambda name: -senders_by_leaf[leaves[name]])  # an attacker's own arrays come last
+                omitted += self._add_arrays({name: start[name] for name in changed}, rows.n)
             offsets = np.zeros(len(terms), np.int64)
             factors = np.zeros((len(terms), 1))
             for name, place in self.locate_arrays().items():
@@ -123,6 +129,7 @@ class Sums:
             terms[..., 1] *= factors
             _add_terms([self._open_sum(senders[row]) for row in accepted], offsets, rows, terms)
         self.rounds += 1
+        return omitted
 
     def locate_arrays(self) -> dict[str, slice]:
         """Return the place of each booked array in the vectors."""
@@ -152,11 +159,20 @@ class Sums:
         self.rounds = int(state["rounds"])
         self._has_begun = self.rounds > 0
 
-    def _add_arrays(self, arrays: Arrays) -> None:
-        self.shapes |= {name: tuple(array.shape) for name, array in arrays.items()}
-        self.start = np.concatenate([self.start, *map(flatten_array, arrays.values())])
-        for client, total in self.by_client.items():
-            self.by_client[client] = np.pad(total, (0, len(self.start) - len(total)))
+    def _add_arrays(self, arrays: Arrays, senders: int) -> list[str]:
+        """Add each array that leaves room for all sums so far, and for so many senders. Return the others."""
+        room = MAX_BYTES // BYTES_PER_NUMBER // max(senders, len(self.by_client)) - len(self.start)
+        added = []
+        for name, array in arrays.items():
+            if math.prod(array.shape) <= room:
+                room -= math.prod(array.shape)
+                self.shapes[name] = tuple(array.shape)
+                added.append(flatten_array(array))
+        if added:
+            self.start = np.concatenate([self.start, *added])
+            for client, total in self.by_client.items():
+                self.by_client[client] = np.pad(total, (0, len(self.start) - len(total)))
+        return [name for name in arrays if name not in self.shapes]
 
     def _open_sum(self, sender: Any) -> Vector:
         client = self._clients.get(sender, sender)

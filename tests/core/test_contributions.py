@@ -352,6 +352,21 @@ def test_the_size_is_refused_only_at_first_and_later_clients_share_a_sum(monkeyp
         server.contributions.remove(last, [11])
 
 
+@pytest.mark.parametrize("calm_rounds", [0, 1])
+def test_an_attacker_that_changes_a_frozen_array_takes_no_room_from_the_others(calm_rounds, monkeypatch, caplog):
+    monkeypatch.setattr(sums_module, "MAX_BYTES", 4 * 607 * CLIENTS)
+    server = byzflow.RobustServer("geometric_median", f=1, contributions=True)
+    first = {"frozen": None} | make_model()  # it would be the first to take room
+    model = train(server, first, calm_rounds)
+    models = make_models(model)
+    models[0]["frozen"] = model["frozen"] + 0.01
+    last = server.aggregate(models, start=model).value
+    assert not torch.equal(last["frozen"], first["frozen"])
+    assert {client: list(sums) for client, sums in read_sums(server).items()} == {c: ["w", "b"] for c in models}
+    assert_sums_add_up(server, first, last)
+    assert "omit 'frozen'" in caplog.text
+
+
 def test_the_option_changes_no_result():
     model = make_model()
     servers = [byzflow.RobustServer(contributions=is_on) for is_on in (False, True)]

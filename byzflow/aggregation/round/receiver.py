@@ -218,7 +218,8 @@ class Receiver(StoredPart):
             return None, self.skip_round(updates, facts, error)
         divisors = self._undo_overshoot(result, updates.origin)
         if self.sums is not None:
-            self.sums.book_round(self._parts, updates.start, result.value, divisors, self.operator)
+            for name in self.sums.book_round(self._parts, updates.start, result.value, divisors, self.operator):
+                self.log.log_once("no room", WARNING, f"contributions omit {name!r}, for which they have no room", name)
         _record_rejections(updates, result.rejected)
         accepted = [row for row in range(len(updates.senders)) if row not in result.rejected]
         exclusions = self._store_state(result.state, updates.senders)
