@@ -6,12 +6,15 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import torch
+
 from byzflow.common.text.name_lists import join_names
 from byzflow.config.config import Config
 from byzflow.config.sections import AttackSection
 from byzflow.errors import ByzflowError, NotEnoughSenders
 from byzflow.experiments.identity import resolve_config
 from byzflow.experiments.plan import ATTACK, NO_ATTACK, Plan, PlannedRun
+from byzflow.federation.nodes import AttackNode
 
 MAX_VALUES = 4
 MAX_CELLS = 3
@@ -93,10 +96,6 @@ def _needs_several_updates(config: Config) -> bool:
     Some attacks try the aggregator on the updates that they see. The result is False without a star, or if the nodes
     have different attacks.
     """
-    import torch
-
-    from byzflow.federation.nodes import AttackNode
-
     if not isinstance(config.attack.name, str):
         return False
     try:

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from byzflow.errors import ByzflowError
 from byzflow.experiments.page import choose_line_style, format_axis_label, group_into_panels
-from byzflow.experiments.report import Table, compute_value_range, has_unit, pick_colours
+from byzflow.experiments.report import Table, compute_value_range
+from byzflow.experiments.style import has_unit, pick_colours
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

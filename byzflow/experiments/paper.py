@@ -13,6 +13,8 @@ from byzflow.experiments.identity import resolve_config
 from byzflow.experiments.latex_text import escape_latex
 from byzflow.experiments.plan import Plan
 from byzflow.experiments.report import Table, list_column_names, list_row_texts
+from byzflow.learning.partitions import PARTITIONS
+from byzflow.registry.plugins import installed
 
 PAPERS = Path(__file__).with_name("papers.bib")
 # These fit a small table in an article with two columns.
@@ -66,8 +68,6 @@ def _describe_partitions(configs: Sequence[Config]) -> str:
 
 def _list_partition_options(config: Config) -> dict[str, object]:
     """Return the options that a run sets for its partition; if it sets none, those with a default other than None."""
-    from byzflow.learning.partitions import PARTITIONS
-
     partition = PARTITIONS.get(config.data.partition.replace("-", "_"))
     defaults = getattr(partition, "__kwdefaults__", None) or {}
     given = {name: getattr(config.data, name) for name in defaults}
@@ -87,8 +87,6 @@ def format_references(plan: Plan) -> str:
 
     Those names stand in a comment above the entry. A last comment lists the operators without an entry.
     """
-    from byzflow.registry.plugins import installed
-
     words = set()
     for run in plan.runs:
         config = run.config

@@ -13,7 +13,7 @@ from html import escape
 from statistics import fmean
 
 from byzflow.errors import sanitize_line
-from byzflow.experiments.page import render_head
+from byzflow.experiments.style import render_head
 from byzflow.experiments.verdict_page import draw_curve, render_validation_loss
 from byzflow.verdicts.evaluations import EXAMPLES
 from byzflow.verdicts.evidence import DISAGREES, FILTERED, PREVALENCE, SENTENCES, Source, infer_source

@@ -10,19 +10,22 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from byzflow.config.config import Config, is_data_path, replace_keys
 from byzflow.config.foreign_formats import find_reader
+from byzflow.config.resolved import Resolved
 from byzflow.config.typed_file import read_config_file
 from byzflow.errors import SpecError
 from byzflow.experiments import identity
 from byzflow.experiments.plan import Plan, PlannedRun, make_plan
+from byzflow.parameters import format_spec_value
+from byzflow.registry.auto import expand_auto
 from byzflow.registry.policies import POLICIES, RunKind
+from byzflow.registry.spec import parse_aggregator, parse_literal
+from byzflow.upgrade.configs import apply_earlier_split
+from byzflow.upgrade.people import find_person
 from byzflow.upgrade.rules import EARLIER_DEFAULTS, VALIDATED_MEAN
-
-if TYPE_CHECKING:
-    from byzflow.config.resolved import Resolved
 
 T = TypeVar("T")
 EARLIER_TRANSLATION = (
@@ -151,7 +154,6 @@ def _read_auto_rule(stored: Mapping[str, str], kind: RunKind) -> str:
 
 
 def _has_only_todays_runs(plan: Plan, stored_ids: Collection[str]) -> bool:
-    """This needs no torch where the ids are cached."""
     return {run.id for run in plan.runs}.issuperset(stored_ids)
 
 
@@ -167,8 +169,6 @@ def _keep_people(plan: Plan, stored_ids: Collection[str]) -> Plan:
 
 
 def _keep_person(run: PlannedRun) -> PlannedRun:
-    from byzflow.upgrade.people import find_person
-
     data = run.config.data
     person = find_person(run.config)[0] if data.person is None else None
     if person is None:
@@ -346,17 +346,12 @@ def _get_earlier_f(resolved: Resolved) -> int:
 
 
 def _expand_earlier_auto(run: PlannedRun, resolved: Resolved, rule: str) -> str:
-    from byzflow.registry.auto import expand_auto
-
     assert run.auto is not None
     return expand_auto(run.auto.spec, rule, _get_earlier_f(resolved))
 
 
 def _apply_earlier_defaults(run: PlannedRun, resolved: Resolved) -> _EarlierRun:
     """Return a run that names the split and the aggregator of 0.15."""
-    from byzflow.registry.spec import parse_aggregator
-    from byzflow.upgrade.configs import apply_earlier_split
-
     spec, f = run.config.aggregation.aggregator, _get_earlier_f(resolved)
     if spec is None:
         spec = EARLIER_DEFAULTS[resolved.kind] if f else "mean"
@@ -406,10 +401,6 @@ def _names_removed_rule(run: PlannedRun) -> bool:
 
 def _replace_removed_rule(run: PlannedRun) -> PlannedRun:
     """Return a run of `validated_mean` with its stored id. Its configuration has `vetted_mean`, which still parses."""
-    from byzflow.parameters import format_spec_value
-    from byzflow.registry.spec import parse_aggregator, parse_literal
-    from byzflow.upgrade.configs import apply_earlier_split
-
     spec = run.config.aggregation.aggregator or ""
     if (stage := VALIDATED_MEAN.search(spec)) is None:
         return run

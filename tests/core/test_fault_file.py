@@ -85,9 +85,10 @@ def test_a_missing_file_may_mean_a_run_without_faults(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_command_needs_neither_flower_nor_torch(fault_file):
+@pytest.mark.parametrize("command", ["audit", "report"])
+def test_the_command_needs_neither_flower_nor_torch(fault_file, command):
     code = "import sys; sys.modules.update(flwr=None, torch=None, lightning=None); from byzflow.cli import main; main()"
     process = subprocess.run(
-        [sys.executable, "-c", code, "audit", fault_file], capture_output=True, timeout=120, check=True
+        [sys.executable, "-c", code, command, fault_file], capture_output=True, timeout=120, check=True
     )
     assert b"cuda:1" in process.stdout

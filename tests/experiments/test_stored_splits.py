@@ -59,7 +59,6 @@ def store_runs(*settings):
     with closing(sqlite3.connect("sweep.db")) as database, database:
         database.execute("UPDATE run SET id = ?", [compute_id(*settings)])
         database.execute("UPDATE metric SET run = ?", [compute_id(*settings)])
-        database.execute("DELETE FROM known")
     return result.stdout
 
 

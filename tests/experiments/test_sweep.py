@@ -8,7 +8,6 @@ import re
 import shlex
 import sqlite3
 import subprocess
-import sys
 import time
 from contextlib import closing
 from dataclasses import replace
@@ -148,12 +147,6 @@ def test_two_spellings_of_a_run_are_trained_once_and_both_are_in_the_report(swee
     assert first == second
 
 
-@pytest.mark.slow
-def test_a_report_starts_without_torch(sweep_file: Path) -> None:
-    invoke_sweep(sweep_file)
-    code = "import sys; from byzflow.cli import group; group(['report', sys.argv[1]], standalone_mode=False)"
-    code += "; assert 'torch' not in sys.modules"
-    subprocess.run([sys.executable, "-c", code, str(sweep_file)], stdout=subprocess.DEVNULL, check=True, timeout=200)
 
 
 @pytest.mark.medium
@@ -361,7 +354,8 @@ def test_changed_code_of_a_plugin_is_another_run(monkeypatch: pytest.MonkeyPatch
     usual = compute_run_id(config)
     names = registry.installed().names
     theirs = names | {"mean": replace(names["mean"], package="somebody's")}
-    monkeypatch.setattr(registry, "installed", lambda: replace(registry.load_registry(()), names=theirs))
+    plugins = replace(registry.load_registry(()), names=theirs)
+    monkeypatch.setattr("byzflow.experiments.identity.installed", lambda: plugins)
     before = compute_run_id(config)
     code["byzflow_aggregators.mean"] = "new"
     assert len({usual, before, compute_run_id(config)}) == 3
