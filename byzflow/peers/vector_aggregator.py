@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from functools import cache, partial
 from logging import getLogger
 from typing import Any
@@ -32,9 +31,8 @@ from byzflow.engine.declared_state import pack_state
 from byzflow.engine.extras import select_extras_with_votes
 from byzflow.engine.result import Aggregation
 from byzflow.errors import FederationError
-from byzflow.operators import ROUND_START, Operator, RowsOperator
+from byzflow.operators import ROUND_START, Operator
 from byzflow.peers.network.messages import Heard, NodeId
-from byzflow.peers.network.quantized import QuantizedValues
 from byzflow.records.record import RoundRecord
 from byzflow.registry.plugins import is_built_in
 from byzflow.rows import Rows
@@ -86,7 +84,7 @@ class VectorUpdates(RoundUpdates):
 
     They need the length of `own`, which becomes the first row, or else of `reference`. A vector of another length, or
     with NaN or Inf, counts as missing; f does not change. One of another floating dtype, or on another device, is
-    converted, unless `keeps_bits` lets the engine read it in 16 bits. With `splits`, the aggregator gets the `layers`.
+    converted. With `splits`, the aggregator gets the `layers`.
     """
 
     result: Aggregation | None = None
@@ -106,15 +104,13 @@ class VectorUpdates(RoundUpdates):
         layers: Layers | None,
         splits: bool,
         sizes: PerNode = None,
-        keeps_bits: bool = False,
     ) -> None:
         self._receiver = receiver
         self._model_layers = layers or {}
         self.missing = heard.failed
         reference = reference if own is None else own[1]
-        narrow = _get_bfloat16_vectors(receiver.operator, heard, reference) if keeps_bits and not splits else None
-        vectors = narrow or ({own[0]: own[1]} if own is not None else {}) | dict(heard.values)
-        self.vectors, self.rejected = _select_matching_vectors(vectors, reference, receiver.f, converts=not narrow)
+        vectors = ({own[0]: own[1]} if own is not None else {}) | dict(heard.values)
+        self.vectors, self.rejected = _select_matching_vectors(vectors, reference, receiver.f)
         if own is not None and own[0] in self.vectors and not is_finite(self.vectors[own[0]]):
             del self.vectors[own[0]]
             self.rejected[own[0]] = NOT_FINITE
@@ -128,9 +124,7 @@ class VectorUpdates(RoundUpdates):
             self._options["sizes"] = [sizes[node] for node in (*self.senders, *absent)]
         self._rows: Any = list(self.vectors.values())
         self._layers = _choose_layers(receiver.operator, layers, self._rows[0]) if splits and self._rows else None
-        if narrow and self._rows:
-            self._rows = _view_as_float32(self._rows)
-        elif self._layers:
+        if self._layers:
             self._rows = view_as_layers(self._rows, self._layers)
 
     @property
@@ -187,15 +181,6 @@ class VectorUpdates(RoundUpdates):
         return {"operator": operator, "inputs": dict(zip(names, rows, strict=True)), "missing": missing, **options}
 
 
-def _get_bfloat16_vectors(operator: Operator, heard: Heard, reference: Any) -> dict[NodeId, Tensor] | None:
-    """Return vectors that arrived in 16 bits if the engine can read them in place of float32 copies; else None."""
-    reads_rows = any(isinstance(stage, RowsOperator) for stage in operator.parts)
-    if not isinstance(heard.values, QuantizedValues) or reads_rows:
-        return None
-    is_float32 = reference is None or (reference.dtype == torch.float32 and reference.is_cpu)
-    return heard.values.get_bfloat16_vectors() if is_float32 else None
-
-
 def _choose_layers(operator: Operator, layers: Layers | None, vector: Tensor) -> Layers | None:
     """Return a node's layers if they fit the vectors."""
     if layers and count_coordinates(layers) == len(vector):
@@ -205,19 +190,10 @@ def _choose_layers(operator: Operator, layers: Layers | None, vector: Tensor) ->
     return None
 
 
-def _view_as_float32(vectors: list[Tensor]) -> Rows:
-    """Return 16-bit vectors as rows whose aggregate is float32, without a copy."""
-    rows = Rows.of(vectors)
-    return Rows(rows.sources, replace(rows.layout, leaves=(replace(rows.layout.leaves[0], dtype=torch.float32),)))
-
-
 def _select_matching_vectors(
-    values: Mapping[NodeId, Any], reference: Tensor | None, f: int, converts: bool
+    values: Mapping[NodeId, Any], reference: Tensor | None, f: int
 ) -> tuple[dict[NodeId, Tensor], dict[NodeId, str]]:
-    """Return the vectors that fit together, and the reasons to reject the others.
-
-    With `converts`, they get one dtype and device.
-    """
+    """Return the vectors that fit together, in one dtype and on one device, and the reasons to reject the others."""
     vectors = {node: value for node, value in values.items() if is_vector(value)}
     rejected = {node: NO_VECTOR for node in values if node not in vectors}
     if not vectors:
@@ -235,7 +211,7 @@ def _select_matching_vectors(
     for node, value in vectors.items():
         if value.numel() != length:
             rejected[node] = f"{len(value)} numbers, not {length} numbers"
-        elif converts and (value.dtype != dtype or value.device != device):
+        elif value.dtype != dtype or value.device != device:
             kept[node] = value.to(dtype).to(device)
         else:
             kept[node] = value

@@ -25,7 +25,6 @@ MODULES = {
     "byzflow.federation.network.local": "byzflow.peers.network.local",
     "byzflow.federation.network.messages": "byzflow.peers.network.messages",
     "byzflow.federation.network.protocol": "byzflow.peers.network.protocol",
-    "byzflow.federation.network.quantized": "byzflow.peers.network.quantized",
     "byzflow.federation.network.tcp": "byzflow.peers.network.tcp",
     "byzflow.federation.node_actor": "byzflow_compat.byzpy.actors",
     "byzflow.federation.parameter_server": "byzflow_compat.byzpy.runners",

@@ -147,8 +147,6 @@ def test_two_spellings_of_a_run_are_trained_once_and_both_are_in_the_report(swee
     assert first == second
 
 
-
-
 @pytest.mark.medium
 def test_parts_are_disjoint_and_make_one_report(sweep_file: Path) -> None:
     for part in ("0/2", "1/2"):

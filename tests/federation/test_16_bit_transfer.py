@@ -17,7 +17,6 @@ from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.peers.network.local import NodeMailbox
 from byzflow.peers.network.messages import Heard
 from byzflow.peers.network.protocol import Contract, check_vector
-from tests.allocations import measure_largest_allocation
 from tests.federation.remote_runs import (
     compute_simulated_digest,
     free_port,
@@ -57,40 +56,17 @@ def test_models_of_peers_do_not_travel_in_16_bits() -> None:
         Federation([FixedModelNode(0), FixedModelNode(1), FixedModelNode(2)], "star", "mean", bits=8)
 
 
-def receive_in_16_bits(vectors: list[Tensor], missing: int = 0) -> Heard:
+def receive_in_16_bits(vectors: list[Tensor]) -> Heard:
     """Return the vectors as a server gets them from frames with 16 bits."""
     contract, mailbox = Contract("run", "schema", len(vectors[0]), bits=16), NodeMailbox()
-    for sender, vector in enumerate([*vectors, *[None] * missing]):
+    for sender, vector in enumerate(vectors):
         type, value, round, _ = contract.parse_message(contract.message("update", vector, 0, 0))
         mailbox.deliver(Message(type, value, sender, round))
-    return asyncio.run(mailbox.collect("update", 0, range(len(vectors) + missing), 1))
+    return asyncio.run(mailbox.collect("update", 0, range(len(vectors)), 1))
 
 
 def draw_vectors(n: int, d: int) -> list[Tensor]:
     return list(torch.randn(n, d, generator=torch.Generator().manual_seed(0)))
-
-
-def test_a_server_aggregates_16_bits_without_a_float32_copy_of_any_vector() -> None:
-    vectors, aggregator = draw_vectors(7, 1 << 19), NodeAggregator(resolve_aggregator("arc | caf", 2), 2)
-    assert measure_largest_allocation(lambda: aggregator.aggregate(receive_in_16_bits(vectors))) < vectors[0].nbytes
-
-
-@pytest.mark.sweep(quick=4)
-@pytest.mark.parametrize("d", [50, 30_000])
-@pytest.mark.parametrize(
-    "spec", ["arc | caf", "median", "nnm | trimmed_mean", "centered_clipping(tau=9)", "krum", "layerwise(rule=median)"]
-)
-def test_the_aggregate_has_the_bits_of_that_of_float32_copies(spec: str, d: int) -> None:
-    vectors = draw_vectors(7, d)
-    vectors[3][1], vectors[5] = torch.nan, vectors[5][1:]
-    narrow, wide = (NodeAggregator(resolve_aggregator(spec, 2), 2) for _ in range(2))
-    for _ in range(2):  # the second round has a state, and the length of the first
-        copies = Heard(dict(enumerate(vector.bfloat16().float() for vector in vectors)), (7, 8))
-        actual, expected = narrow.aggregate(receive_in_16_bits(vectors, missing=2)), wide.aggregate(copies)
-        assert actual.value.dtype == torch.float32
-        assert torch.equal(actual.value, expected.value)
-        assert (actual.weights, actual.rejected, actual.votes) == (expected.weights, expected.rejected, expected.votes)
-        assert actual.rejected.keys() == {3, 5}
 
 
 def test_programs_and_ledgers_get_float32() -> None:
@@ -98,7 +74,7 @@ def test_programs_and_ledgers_get_float32() -> None:
     heard = receive_in_16_bits(vectors)
     assert heard.values[1].dtype == torch.float32
     assert torch.equal(heard.values[1], vectors[1].bfloat16().float())
-    value = aggregator.aggregate(heard).value  # one vector is wide by now
+    value = aggregator.aggregate(heard).value
     aggregator.recorded = True
     record = aggregator.aggregate(receive_in_16_bits(vectors)).record
     assert record is not None

@@ -130,8 +130,7 @@ class NodeAggregator:
         The vectors need the length of `own` or `server`, else of the last result, and get its dtype and device. Without
         these, more than f nodes must agree on the length.
         """
-        keeps_bits = own is None and not self.recorded  # a ledger stores float32 copies
-        updates = self._decode(heard, own, weights, losses, server, start, keeps_bits)
+        updates = self._decode(heard, own, weights, losses, server, start)
         return self._run_round(updates, facts or self.describe_round())
 
     async def aggregate_on_pool(self, pool: Pool, *inputs: Any, facts: RoundFacts) -> Outcome:
@@ -159,7 +158,7 @@ class NodeAggregator:
         """Return the outcome that `aggregate` would have, with weights. The memory does not change."""
         trial = self.fork(is_silent=True)
         trial.recorded = False
-        updates = trial._decode(heard, None, None, None, server, None, keeps_bits=True)
+        updates = trial._decode(heard, None, None, None, server, None)
         updates.is_monitored = False
         return trial._run_round(updates, self.describe_round(audit=True))
 
@@ -189,17 +188,10 @@ class NodeAggregator:
         return () if self.receiver.neighbours is None else self.receiver.neighbours.lag_votes
 
     def _decode(
-        self,
-        heard: Heard,
-        own: OwnRow,
-        weights: PerNode,
-        losses: PerNode,
-        server: Any,
-        start: Any,
-        keeps_bits: bool = False,
+        self, heard: Heard, own: OwnRow, weights: PerNode, losses: PerNode, server: Any, start: Any
     ) -> VectorUpdates:
         reference = self._last_result if server is None else server
-        options = self.neutral, self.layers, self.needs_layers, self.sizes, keeps_bits
+        options = self.neutral, self.layers, self.needs_layers, self.sizes
         updates = VectorUpdates(self.receiver, heard, own, reference, *options)
         updates.is_monitored = self.neutral == "zero" and self.solver is None  # a solver's gradients cancel each other
         updates.examples_by_node = self.examples or self.sizes or self.sample_weights

@@ -23,7 +23,6 @@ from byzflow.operators import takes_bridges, takes_round_start
 from byzflow.peers.lone_heads import HEAD_ROUNDS
 from byzflow.peers.network.local import LocalNetwork
 from byzflow.peers.network.messages import Heard, NodeId
-from byzflow.peers.network.quantized import widen
 from byzflow.peers.vector_aggregator import NO_VECTOR, is_valid_vector, is_vector
 
 if TYPE_CHECKING:
@@ -235,7 +234,7 @@ class NodeContext:
         else:
             value = self.run.quantize_for_wire(value)
             if (view := self._watching_view) is not None and type not in DERIVED_FROM:
-                await view.record_vector(type, t, self.id, widen(value))
+                await view.record_vector(type, t, self.id, value)
             self.run.store_sent_vector(self.id, to, type, t, value)
             await self.network.send(self.id, tuple(to), type, value, t)
         self._results[f"sent {type}", t] = True
@@ -261,7 +260,7 @@ class NodeContext:
                 ages = self.run.find_stale_ages(self.id, t)
                 stale = {sender: self.run.get_sent_vector(sender, type, t - age) for sender, age in ages.items()}
                 arrived = {**heard.values} | stale
-                values = {sender: widen(arrived[sender]) for sender in senders if arrived.get(sender) is not None}
+                values = {sender: arrived[sender] for sender in senders if arrived.get(sender) is not None}
                 missing = tuple(sender for sender in senders if sender not in values)
                 heard = replace(heard, values=values, missing=missing, ages=ages, lost=lost)
             self._received[key] = heard
@@ -392,7 +391,7 @@ class NodeContext:
 
     def _extract_aggregate(self, outcome: Outcome) -> Any:
         """Return the aggregate; at the server as the workers get it, because all take the same step."""
-        return widen(self.run.quantize_for_wire(outcome.value)) if self.id == self.run.centre else outcome.value
+        return self.run.quantize_for_wire(outcome.value) if self.id == self.run.centre else outcome.value
 
     @property
     def _watching_view(self) -> AdversaryView | None:

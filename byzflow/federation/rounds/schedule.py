@@ -10,13 +10,14 @@ from functools import lru_cache
 from random import Random
 from typing import Any
 
+from torch import Tensor
+
 from byzflow.errors import FederationError
 from byzflow.federation.rounds.virtual_time import Clocks
 from byzflow.learning.description.schema import Description
 from byzflow.learning.linear_solver import LinearSolver
 from byzflow.peers.lone_heads import LoneHeads
 from byzflow.peers.network.messages import NodeId
-from byzflow.peers.network.quantized import quantize
 from byzflow.registry.policies import NAMED, Policy
 from byzflow.topology.bridges import find_bridges
 from byzflow.topology.mixing_weights import Weights, mixing
@@ -224,8 +225,10 @@ class Run:
         return neighbours if sampled.issuperset(neighbours) else tuple(id for id in neighbours if id in sampled)
 
     def quantize_for_wire(self, value: Any) -> Any:
-        """Return a vector as it travels. `widen` returns it as its receiver gets it."""
-        return value if self.bits is None else quantize(value)
+        """Return a vector as its receiver gets it: with `bits`, rounded to bfloat16. Any other value stays as it is."""
+        if self.bits is None or not isinstance(value, Tensor) or not value.is_floating_point():
+            return value
+        return value.bfloat16().to(value.dtype)
 
     def find_away_nodes(self, round: int) -> frozenset[NodeId]:
         away = self.draw_honest_nodes(self.rounds.churn, f"away/{round}")

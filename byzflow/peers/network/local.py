@@ -15,7 +15,6 @@ from byzflow.common.text.name_lists import join_names
 from byzflow.errors import FederationError, MailboxFull, NotANeighbour, QuorumLost
 from byzflow.peers.network.deadlines import MissedDeadlines
 from byzflow.peers.network.messages import SUPERVISOR, Heard, NodeId
-from byzflow.peers.network.quantized import wrap_values
 from byzflow.topology.graph import Topology
 from byzflow.verdicts.pace import StepTimes
 
@@ -203,7 +202,7 @@ class NodeMailbox(Mailbox):
         if deadline:
             self.times.add_step(began, now, arrivals, awaited)
         messages = self._rounds.pop((type, round), {})
-        values = wrap_values({sender: messages[sender].value for sender in present})
+        values = {sender: messages[sender].value for sender in present}
         return Heard(values, tuple(missing), tuple(silent))
 
     def _drop_lost_senders(
