@@ -5,19 +5,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from byzflow.common import torch_internals
 from byzflow.common.blocking import find_running_loop
 from byzflow.learning.learner import Learner
-from byzflow.learning.optimizer import OptimizerStep, update_running_mean
+from byzflow.learning.optimizer import update_running_mean
 from byzflow.learning.steps.placement import move_batch
 from byzflow.learning.task import Task
+from byzflow.upgrade.states import RemovedPart
 
 STACKABLE_MODELS = ("softmax", "mlp", "fc_mnist")
 """Models of linear layers with ReLU between them, so small that many at once take less time than one by one."""
+UnstackedGroup = RemovedPart
+"""The pickle of a configured `LearnerNode` of 0.16 may name it."""
 
 
 class LearnerGroup:
@@ -26,13 +28,10 @@ class LearnerGroup:
     Each learner requests its own vector. The computation begins at the next turn of the event loop.
     """
 
-    _last_rule: OptimizerStep | None = None
-
     def __init__(self, momentum: float = 0.0) -> None:
         """Set the worker momentum, with which gradients become running means."""
         self.momentum = momentum
         self._pending: list[tuple[Learner, int, asyncio.Future[Tensor]]] = []
-        self._last_step: tuple[Tensor, Tensor, Tensor | None, Tensor, Tensor | None] | None = None
 
     def gradient(self, learner: Learner) -> asyncio.Future[Tensor] | Tensor:
         """Return the result of `learner.gradient()`, or of `learner.mean_gradient(momentum)`.
@@ -115,36 +114,6 @@ class LearnerGroup:
             return None
         _record_steps(learners, steps, losses[-1])
         return changes.unbind()
-
-    def step(self, learner: Learner, gradient: Tensor) -> None:
-        """Do the same as `learner.step(gradient)`. Equal models take the step that the first of them computed."""
-        current, velocity = learner.model.get(), learner.velocity
-        if self._last_step is not None and self._last_rule == learner.optimizer_step:
-            last_gradient, model, old_velocity, new_model, new_velocity = self._last_step
-            is_same_step = last_gradient is gradient and old_velocity is velocity and model.device == current.device
-            if is_same_step and _are_equal(model, current):
-                learner.model.set(new_model)
-                learner.velocity = new_velocity
-                return
-        model = current.clone()
-        learner.step(gradient)
-        self._last_step = gradient, model, velocity, learner.model.get().clone(), learner.velocity
-        self._last_rule = learner.optimizer_step
-
-
-class UnstackedGroup(LearnerGroup):
-    """Learners of any one model in this process. Each computes its own vector, and they share the step that follows."""
-
-    @staticmethod
-    def can_join(learner: Learner) -> bool:
-        return False
-
-
-def _are_equal(model: Tensor, other: Tensor) -> bool:
-    """Return the result of `torch.equal`, which on a CPU takes several times as long as NumPy's comparison."""
-    if model.is_cpu and model.dtype == other.dtype == torch.float32:
-        return np.array_equal(model.numpy(), other.numpy())
-    return torch.equal(model, other)
 
 
 def _split_parameters(module: nn.Module, models: Tensor) -> Iterator[tuple[Tensor, Tensor]]:

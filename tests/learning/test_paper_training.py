@@ -21,7 +21,6 @@ from byzflow.learning.models import make_model
 from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.steps.metrics import evaluate
 from byzflow.learning.steps.training import can_draw_random_numbers
-from byzflow.learning.together import UnstackedGroup
 from byzflow.learning.transforms import Augmentation, compute_moments, standardize
 
 MNIST_SHAPE, CIFAR_SHAPE = (1, 28, 28), (3, 32, 32)
@@ -118,17 +117,6 @@ def test_a_learner_with_adam_and_crops_continues_from_its_state(in_gossip: bool)
     assert torch.equal(first.model.get(), second.model.get())
     with pytest.raises(ModelError, match="velocity"):
         make_learner(None).load_state(first.state())
-
-
-def test_learners_share_a_step_only_with_equal_models_and_step_sizes() -> None:
-    data = draw_normal(4, 3), torch.arange(4) % 2
-    settings = [(0, 0.1), (0, 0.1), (0, 0.2), (1, 0.2)]
-    grouped, alone = ([Learner(make_model("mlp", (3,), 2, s), data, lr=lr) for s, lr in settings] for _ in range(2))
-    group, gradient = UnstackedGroup(), draw_normal(len(alone[0].model))
-    for ours, theirs in zip(grouped, alone, strict=True):
-        group.step(ours, gradient)
-        theirs.step(gradient)
-        assert torch.equal(ours.model.get(), theirs.model.get())
 
 
 def test_each_channel_is_standardised_and_a_constant_one_becomes_zero() -> None:
