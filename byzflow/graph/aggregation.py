@@ -9,9 +9,18 @@ from itertools import count
 from logging import getLogger
 from typing import Any
 
+from byzflow import operators
+from byzflow.actors.pool import ActorPool
 from byzflow.actors.subtask import Pool
+from byzflow.actors.tiles import aggregate_over
+from byzflow.aggregation.arrays.state_dicts import is_record
+from byzflow.aggregation.rules.operator_trial import try_operator
+from byzflow.api import aggregate
+from byzflow.engine.extras import COMMON_EXTRAS
+from byzflow.engine.walk import has_state
 from byzflow.errors import GraphError, NeedsWholeRows
 from byzflow.graph.operator import OpContext, Operator
+from byzflow.registry.spec import parse
 
 ATTACK_INPUT_NAMES = {"model", "x", "y", "honest_grads", "base_grad"}
 
@@ -30,8 +39,6 @@ class RobustOp(Operator):
     def __init__(self, operator: Any, *, spread: bool = False) -> None:
         """`operator` is an operator, or a spec such as "nnm(f=2) | median"."""
         if isinstance(operator, str):
-            from byzflow.registry.spec import parse
-
             operator = parse(operator)
         self.operator = operator
         self.name, self.spread = str(operator), spread
@@ -39,11 +46,7 @@ class RobustOp(Operator):
     @staticmethod
     def takes(op: Any) -> bool:
         """Return whether `op` is one of byzflow's operators, or a spec."""
-        if isinstance(op, str):
-            return True
-        from byzflow.operators import Operator as Robust
-
-        return isinstance(op, Robust)
+        return isinstance(op, str | operators.Operator)
 
     async def run(self, inputs: Mapping[str, Any], *, context: OpContext, pool: Pool | None = None) -> Any:
         """Aggregate, mix or attack the rows, in this process or over the pool's workers. Raises GraphError."""
@@ -51,9 +54,6 @@ class RobustOp(Operator):
             self._warn_of_lost_state(inputs, context.node_name)
         if pool is None or not self.spread:
             return await super().run(inputs, context=context, pool=pool)
-        from byzflow.actors.pool import ActorPool
-        from byzflow.actors.tiles import aggregate_over
-
         if not isinstance(pool, ActorPool):
             raise GraphError(f"node {context.node_name!r}: spread=True needs an ActorPool, got {type(pool).__name__}")
         rows, extras = self._split_rows_and_extras(inputs, context)
@@ -65,16 +65,11 @@ class RobustOp(Operator):
             return self.operator.apply(**inputs)
         rows, extras = self._split_rows_and_extras(inputs, context)
         if self._aggregates_records(rows):
-            from byzflow.api import aggregate
-
             return aggregate(self.operator, rows, **extras)
         return self.operator(rows, **extras)
 
     def _aggregates_records(self, rows: Any) -> bool:
-        from byzflow.aggregation.arrays.state_dicts import is_record
-        from byzflow.operators import Attack
-
-        return is_record(rows) and RobustOp.takes(self.operator) and not isinstance(self.operator, Attack)
+        return is_record(rows) and RobustOp.takes(self.operator) and not isinstance(self.operator, operators.Attack)
 
     def _may_use_pool(self) -> bool:
         if type(self).run is not RobustOp.run:
@@ -91,9 +86,6 @@ class RobustOp(Operator):
 
     def _warn_of_lost_state(self, inputs: Mapping[str, Any], node_name: str) -> None:
         """Warn in the second run of a stateful operator, unless an input may be its state."""
-        from byzflow.engine.extras import COMMON_EXTRAS
-        from byzflow.engine.walk import has_state
-
         operator = self.operator
         state_inputs = (inputs.keys() & operator.accepts) - {*COMMON_EXTRAS, "server", "server_loss"}
         if state_inputs or not any(map(has_state, operator.parts)) or next(_count_runs(node_name, self.name)) != 2:
@@ -119,8 +111,6 @@ def _count_runs(node_name: str, spec: str) -> Iterator[int]:
 
 @lru_cache(maxsize=256)
 def _needs_whole_rows(operator: Any) -> bool:
-    from byzflow.aggregation.rules.operator_trial import try_operator
-
     try:
         with_small_f = operator.shrunk(max(0, operator.declared - 1))  # an exact search grows quickly with f
         try_operator(with_small_f, has_layers=False, is_sharded=True)

@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Any
 
 from byzflow.errors import GraphError, suggest_names
+from byzflow.graph.aggregation import RobustOp
 from byzflow.graph.operator import CallableOp, Operator
 
 
@@ -62,8 +63,6 @@ class GraphNode:
 
 
 def _as_operator(node_name: str, op: Any) -> Operator:
-    from byzflow.graph.aggregation import RobustOp  # importing it loads torch
-
     if isinstance(op, Operator):
         return op
     if RobustOp.takes(op):

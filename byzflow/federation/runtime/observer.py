@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from logging import getLogger
 from typing import Any
@@ -54,6 +54,7 @@ class Observer:
         """Whether nodes evaluate with the buffers that a star's file gets, in place of their own."""
         self.pending_events: dict[int, list[NodeEvent]] = {}
         self._late: dict[int, set[NodeId]] = {}
+        self._awaited: set[NodeId] = set()  # in the running round
         self._repeats = LogBackoff()
         self._score_log = ScoreLog(log.warning)
         self._connected: tuple[NodeId, ...] = ()
@@ -69,11 +70,13 @@ class Observer:
         if event.heard is not None and self._grouping is not None and not event.stage:
             self._grouping.record_vectors(event.heard)
         if event.heard is not None and event.round in self._late:
-            self._late[event.round] |= set(event.heard.silent)
+            self._late[event.round].update(event.heard.silent)
+            self._awaited.difference_update(event.heard.silent)
 
     def track_awaited_nodes(self, number: int, nodes: Collection[NodeId]) -> Collection[NodeId]:
         """Return the nodes for which the end of the round waits. Nodes that turn out to be late drop out meanwhile."""
-        return _AwaitedNodes(nodes, self._late.setdefault(number, set()))
+        self._awaited = set(nodes) - self._late.setdefault(number, set())
+        return self._awaited
 
     def pop_late_nodes(self, number: int) -> set[NodeId]:
         return self._late.pop(number, set())
@@ -266,22 +269,6 @@ def _parse_metric(value: Any) -> float | None:
         return None if isinstance(value, str | bytes) else float(value)
     except (TypeError, ValueError, OverflowError, RuntimeError):
         return None
-
-
-class _AwaitedNodes(Collection[NodeId]):
-    """All nodes except the late ones, of which there may be more while the owner waits."""
-
-    def __init__(self, nodes: Collection[NodeId], late: Collection[NodeId]) -> None:
-        self._nodes, self._late = nodes, late
-
-    def __iter__(self) -> Iterator[NodeId]:
-        return (node for node in self._nodes if node not in self._late)
-
-    def __contains__(self, node: object) -> bool:
-        return node in self._nodes and node not in self._late
-
-    def __len__(self) -> int:
-        return sum(1 for _ in self)
 
 
 def _has_skipped_all_steps(member: Member) -> bool:
