@@ -6,7 +6,7 @@ import gzip
 import math
 import pickle
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -32,53 +32,41 @@ MAX_EMNIST_BYTES = 1 << 30  # twice its largest file
 
 
 def read_mnist(root: Path, folders: Sequence[str] = MNIST_FOLDERS) -> Images:
-    """Return images (n, 1, 28, 28) in [0, 1] and labels (n,), from the first folder below `root` that has them.
-
-    Raises DataError with the names of missing files and their expected folder.
-    """
-    candidates = [root / folder for folder in folders]
-    folder = next((path for path in candidates if _find_idx_file(path, MNIST_FILES[0])), candidates[0])
-    paths = [_find_idx_file(folder, name) for name in MNIST_FILES]
-    if missing := [name for name, path in zip(MNIST_FILES, paths, strict=True) if path is None]:
-        raise DataError(
-            f"mnist: no {', '.join(missing)} (or .gz) in {folder}: put MNIST's four files there, nothing is downloaded"
-        )
-    arrays = [_read_idx(path, 3 - i % 2 * 2) for i, path in enumerate(paths) if path is not None]
-    for images, labels, name in zip(arrays[::2], arrays[1::2], MNIST_FILES[::2], strict=True):
-        if images.shape[1:] != (28, 28) or len(images) != len(labels) or (labels > 9).any():
-            raise DataError(
-                f"mnist: {name} in {folder} is malformed: expected 28 x 28 pixels and labels 0 to 9, got images "
-                f"{images.shape}, labels {labels.shape}"
-            )
-    return (*_to_tensors(arrays[0][:, None], arrays[1]), *_to_tensors(arrays[2][:, None], arrays[3]))
+    """Return images (n, 1, 28, 28) in [0, 1] and labels (n,), from the first folder below `root` that has them."""
+    train, test = _read_idx_sets("mnist", [root / folder for folder in folders], MNIST_FILES, range(10))
+    return (*_to_tensors(*train), *_to_tensors(*test))
 
 
 def read_emnist(root: Path, split: str) -> Images:
     """Return upright images (n, 1, 28, 28) in [0, 1] of a split of EMNIST, and their labels (n,), from 0."""
     names = [f"emnist-{split}-{name.replace('t10k', 'test')}" for name in MNIST_FILES]
-    candidates = [root / folder for folder in EMNIST_FOLDERS]
-    folder = next((path for path in candidates if _find_idx_file(path, names[0])), candidates[0])
-    found = {name: _find_idx_file(folder, name) for name in names}
-    paths = [path for path in found.values() if path is not None]
-    if len(paths) < len(names):
-        missing = ", ".join(name for name, path in found.items() if path is None)
-        raise DataError(f"emnist: no {missing} (or .gz) in {folder}: put these files there, nothing is downloaded")
     first_label = 1 if split == "letters" else 0
-    labels = range(first_label, first_label + EMNIST_CLASSES[split])
-    return (*_read_emnist_set(paths[0], paths[1], labels), *_read_emnist_set(paths[2], paths[3], labels))
+    valid_labels = range(first_label, first_label + EMNIST_CLASSES[split])
+    sets = _read_idx_sets("emnist", [root / folder for folder in EMNIST_FOLDERS], names, valid_labels)
+    # The files hold an image column by column.
+    train, test = (_to_tensors(np.ascontiguousarray(x.swapaxes(2, 3)), y - first_label) for x, y in sets)
+    return (*train, *test)
 
 
-def _read_emnist_set(images_file: Path, labels_file: Path, valid_labels: range) -> tuple[Tensor, Tensor]:
-    images = _read_idx(images_file, 3, "emnist", MAX_EMNIST_BYTES)
-    labels = _read_idx(labels_file, 1, "emnist")
-    if images.shape != (len(labels), 28, 28):
-        raise DataError(f"emnist: {images_file} needs {len(labels)} images of 28 x 28 pixels, got {images.shape}")
-    for label in (int(labels.min()), int(labels.max())):
-        if label not in valid_labels:
-            expected = f"labels are {valid_labels[0]} to {valid_labels[-1]}"
-            raise DataError(f"emnist: {labels_file} has the label {label}, {expected}")
-    upright = np.ascontiguousarray(images.transpose(0, 2, 1))  # the files hold an image column by column
-    return _to_tensors(upright[:, None], labels - valid_labels[0])
+def _read_idx_sets(
+    name: str, folders: Sequence[Path], files: Sequence[str], valid_labels: range
+) -> Iterator[tuple[NDArray[np.uint8], NDArray[np.uint8]]]:
+    """Yield images and labels for training, then for the test. Raises DataError for missing or malformed files."""
+    folder = next((path for path in folders if _find_idx_file(path, files[0])), folders[0])
+    paths = {file: path for file in files if (path := _find_idx_file(folder, file))}
+    if missing := ", ".join(file for file in files if file not in paths):
+        raise DataError(f"{name}: no {missing} (or .gz) in {folder}: put these files there, nothing is downloaded")
+    for images_file, labels_file in (files[:2], files[2:]):
+        images = _read_idx(paths[images_file], 3, name, MAX_EMNIST_BYTES if name == "emnist" else MAX_FILE_BYTES)
+        labels = _read_idx(paths[labels_file], 1, name, MAX_FILE_BYTES)
+        if images.shape != (len(labels), 28, 28):
+            expected = f"expected {len(labels)} images of 28 x 28 pixels"
+            raise DataError(f"{name}: {paths[images_file]} is malformed: {expected}, got {images.shape}")
+        for label in (int(labels.min()), int(labels.max())):
+            if label not in valid_labels:
+                expected = f"labels are {valid_labels[0]} to {valid_labels[-1]}"
+                raise DataError(f"{name}: {paths[labels_file]} has the label {label}, {expected}")
+        yield images[:, None], labels
 
 
 def read_cifar100(root: Path) -> Images:
@@ -121,7 +109,7 @@ def _find_idx_file(folder: Path, name: str) -> Path | None:
     return next((folder / f"{n}{end}" for end in ("", ".gz") for n in names if (folder / f"{n}{end}").is_file()), None)
 
 
-def _read_idx(path: Path, dims: int, name: str = "mnist", max_bytes: int = MAX_FILE_BYTES) -> NDArray[np.uint8]:
+def _read_idx(path: Path, dims: int, name: str, max_bytes: int) -> NDArray[np.uint8]:
     """Return the bytes of an IDX file. Its header holds 0, 0, 8, `dims`, and each size as 4 bytes, big-endian."""
     try:
         with gzip.open(path) if path.suffix == ".gz" else path.open("rb") as file:

@@ -77,10 +77,10 @@ def compute_metrics(
         if not count:
             return dict.fromkeys(list_metric_names(task)[:2], math.nan)
         if task.regression:
-            metrics = _compute_regression_metrics(_join_batches(targets), _join_batches(predictions), task.scale)
+            metrics = _compute_regression_metrics(np.concatenate(targets), np.concatenate(predictions), task.scale)
         elif has_labels:
-            labels, predicted = _join_batches(targets), _join_batches(predictions)
-            by_class = _join_batches(probabilities) if probabilities else None
+            labels, predicted = np.concatenate(targets), np.concatenate(predictions)
+            by_class = np.concatenate(probabilities, -1) if probabilities else None
             metrics = {"accuracy": int(np.count_nonzero(predicted == labels)) / count}
             if labels.max() < classes:  # else a loss of the user's gives the outputs another meaning
                 metrics |= _compute_class_metrics(labels, predicted, by_class, task, not brief)
@@ -166,10 +166,6 @@ def _softmax(scores: NDArray[Any]) -> NDArray[np.float32]:
 
 def _to_numpy(tensor: Tensor) -> NDArray[Any]:
     return (tensor.float() if tensor.dtype in (torch.bfloat16, torch.float16) else tensor).numpy(force=True)
-
-
-def _join_batches(parts: list[NDArray[Any]]) -> NDArray[Any]:
-    return parts[0] if len(parts) == 1 else np.concatenate(parts, -1)
 
 
 def _choose_batch_size(module: nn.Module) -> int:
