@@ -9,12 +9,11 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping, Sequence
-from html import escape
 from statistics import fmean
 
 from byzflow.errors import sanitize_line
 from byzflow.experiments.style import render_head
-from byzflow.experiments.verdict_page import draw_curve, render_validation_loss
+from byzflow.experiments.verdict_page import draw_curve, escape_line, render_validation_loss
 from byzflow.verdicts.evaluations import EXAMPLES
 from byzflow.verdicts.evidence import DISAGREES, FILTERED, PREVALENCE, SENTENCES, Source, infer_source
 from byzflow.verdicts.findings import join_texts, judge_participants
@@ -33,7 +32,7 @@ from byzflow.verdicts.participants import (
     format_rounds,
 )
 from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS, Round
-from byzflow.verdicts.verdict import BLIND_SPOTS, MAX_LINE_CHARS, withdraw_accusations
+from byzflow.verdicts.verdict import BLIND_SPOTS, withdraw_accusations
 
 MIN_OTHER_SITES = 5
 MAX_METRICS = 6
@@ -122,16 +121,16 @@ def _render_findings(rounds: Sequence[Round], site: str) -> str:
         lines.append(BLIND_SPOTS if is_compared else "Its updates were not compared often enough to show a fault.")
         return f'<div class="verdict"><p><b>{span}: no finding.</b></p><p>{" ".join(lines)}</p></div>'
     evidence = dict(filter(None, (_read_evidence(round, site) for round in rounds)))
-    items = [f"<b>{kind}</b>: {_escape(MEANINGS[kind])}" for kind in kinds]
+    items = [f"<b>{kind}</b>: {escape_line(MEANINGS[kind])}" for kind in kinds]
     body = f"<p><b>{span}: {kinds[0]}.</b></p><p>{' '.join(lines)}</p>{_render_list(items)}"
     if evidence:
-        body += f"<p>Evidence: {_escape('; '.join(evidence.values()))}.</p>"
+        body += f"<p>Evidence: {escape_line('; '.join(evidence.values()))}.</p>"
     elif usage.dropped and LOW_SHARE in kinds:
         body += "<p>Evidence: the validation loss was lower without its updates.</p>"
     checks = [check for sources, own in CHECKS_BY_SOURCE.items() if evidence.keys() & sources for check in own]
     checks += [check for kind in kinds for check in CHECKS_BY_KIND[kind]]
     checks = sorted(dict.fromkeys(checks), key=lambda check: check == UNUSUAL_DATA)
-    return f'<div class="verdict findings">{body}</div><h2>What to check</h2>{_render_list(list(map(_escape, checks)))}'
+    return f'<div class="verdict findings">{body}</div><h2>What to check</h2>{_render_list(list(map(escape_line, checks)))}'
 
 
 def _read_evidence(round: Round, site: str) -> tuple[str, str] | None:
@@ -187,10 +186,10 @@ def _render_rounds(rounds: Sequence[Round], site: str, reported_id: str) -> str:
     body = ""
     for round, table in zip(rounds, tables, strict=True):
         share = _compute_share(round, site)
-        cells = ["" if share is None else f"{share:.2f}", *map(_escape, _describe_round(round, site))]
+        cells = ["" if share is None else f"{share:.2f}", *map(escape_line, _describe_round(round, site))]
         cells += [_format_metric(table.get(metric, {}), site) for metric in metrics]
         body += f"<tr><th>{round.number}</th>{''.join(f'<td>{cell}</td>' for cell in cells)}</tr>"
-    heads = "".join(f"<th>{_escape(title)}</th>" for title in ("round", "weight", "finding", "evidence", *metrics))
+    heads = "".join(f"<th>{escape_line(title)}</th>" for title in ("round", "weight", "finding", "evidence", *metrics))
     text = ""
     if metrics:
         text = (
@@ -238,7 +237,3 @@ def _format_metric(values: Mapping[str, float], site: str) -> str:
 
 def _render_list(items: Sequence[str]) -> str:
     return f"<ul>{''.join(f'<li>{item}</li>' for item in items)}</ul>"
-
-
-def _escape(text: str) -> str:
-    return escape(sanitize_line(text, MAX_LINE_CHARS))

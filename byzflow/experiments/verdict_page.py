@@ -33,12 +33,12 @@ MARKS = {"suspects": "●", "rejected": "×", "failed": "×", "missing": "–"}
 
 def render_verdict(verdict: Verdict) -> str:
     opening, entries, ending = split_verdict(verdict)
-    headline, *others = map(_escape_line, opening)
+    headline, *others = map(escape_line, opening)
     body = "".join(f"<p>{line}</p>" for line in [f"<b>{headline}</b>", *others])
     body += _render_entries(entries[:MAX_ROWS])
     if more := entries[MAX_ROWS:]:
         body += f"<details><summary>{len(more):,} more</summary>{_render_entries(more)}</details>"
-    body += "".join(f"<p>{_escape_line(line)}</p>" for line in ending)
+    body += "".join(f"<p>{escape_line(line)}</p>" for line in ending)
     style = "verdict findings" if needs_attention(verdict) else "verdict"
     return f'<div class="{style}">{body}</div>'
 
@@ -50,12 +50,12 @@ def _render_entries(entries: Sequence[Entry]) -> str:
     heads = "".join(f"<th>{TITLES[name]}</th>" for name in fields)
     rows = ""
     for entry in entries:
-        cells = "".join(f"<td>{_escape_line(getattr(entry, name))}</td>" for name in fields)
-        rows += f"<tr><th>{_escape_line(entry.format_participant())}</th>{cells}</tr>"
+        cells = "".join(f"<td>{escape_line(getattr(entry, name))}</td>" for name in fields)
+        rows += f"<tr><th>{escape_line(entry.format_participant())}</th>{cells}</tr>"
     return f"<table><thead><tr><th>participant</th>{heads}</tr></thead><tbody>{rows}</tbody></table>"
 
 
-def _escape_line(text: str) -> str:
+def escape_line(text: str) -> str:
     return escape(sanitize_line(text, MAX_LINE_CHARS))
 
 
