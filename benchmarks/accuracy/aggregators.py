@@ -21,7 +21,7 @@ from byzflow.benchmark.drawn import results as drawn
 from byzflow.benchmark.drawn import tables as drawn_tables
 from byzflow.benchmark.drawn.picture import draw_picture
 from byzflow.benchmark.drawn.receivers import WITHOUT_F
-from byzflow.benchmark.drawn.results import Results, write_results
+from byzflow.benchmark.drawn.results import Results
 from byzflow.benchmark.drawn.runner import Figures
 from byzflow.benchmark.drawn.tasks import LIMIT_SCENARIOS, draw_tasks
 from byzflow.benchmark.tables import format_table
@@ -66,7 +66,7 @@ def add_known_runs(runs: Iterable[dict[str, Any]]) -> None:
             sys.exit(f"the manual does not have task {run['task']}: use --tasks all, without --seed")
         cases = results.setdefault(run["aggregator"], {}).setdefault(run["task"], {})
         cases[run["case"]] = [[run[name] for name in Figures._fields]]
-    write_results(drawn.KNOWN_FILE, results)
+    no_arguments.write_results(drawn.KNOWN_FILE, results)
 
 
 def format_tables() -> dict[str, str]:

@@ -8,7 +8,9 @@ results go to benchmarks/results/no_arguments.jsonl. `benchmarks.accuracy.aggreg
 
 from __future__ import annotations
 
+import json
 import sys
+from pathlib import Path
 
 from benchmarks.accuracy.presets import ROOT
 from byzflow.aggregation.rules.tolerance import Tolerance
@@ -26,6 +28,11 @@ def choose_f(task: Task) -> int | None:
     return TOLERANCE.choose_f(task.sampled or task.clients, task.clients, task.rounds)
 
 
+def write_results(file: Path, results: drawn.Results) -> None:
+    lines = [[rule, name, runs] for rule, by_name in results.items() for name, runs in by_name.items()]
+    file.write_text("".join(json.dumps(line, separators=(",", ":")) + "\n" for line in lines), encoding="utf-8")
+
+
 def add_row(results: drawn.Results) -> drawn.Results:
     return results | drawn.read_results(FILE)
 
@@ -41,7 +48,7 @@ def main() -> None:
         print(f"{task.name}: {task.scenario}, with f={f} for {task.f} attackers", file=sys.stderr)
         cases = [case for kind in KINDS for case in drawn.list_kind_cases(task, kind)]
         runs[task.name] = {case: [run_cell(task, TOLERANCE.build_operator(f), case)] for case in cases}
-        drawn.write_results(FILE, {ROW: runs})
+        write_results(FILE, {ROW: runs})
 
 
 if __name__ == "__main__":

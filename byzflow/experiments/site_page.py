@@ -130,8 +130,8 @@ def _render_findings(rounds: Sequence[Round], site: str) -> str:
     checks = [check for sources, own in CHECKS_BY_SOURCE.items() if evidence.keys() & sources for check in own]
     checks += [check for kind in kinds for check in CHECKS_BY_KIND[kind]]
     checks = sorted(dict.fromkeys(checks), key=lambda check: check == UNUSUAL_DATA)
-    items = _render_list(list(map(escape_line, checks)))
-    return f'<div class="verdict findings">{body}</div><h2>What to check</h2>{items}'
+    steps = _render_list(list(map(escape_line, checks)))
+    return f'<div class="verdict findings">{body}</div><h2>What to check</h2>{steps}'
 
 
 def _read_evidence(round: Round, site: str) -> tuple[str, str] | None:

@@ -21,6 +21,7 @@ from byzflow.learning.description.schema import Description
 from byzflow.learning.image_files import (
     EMNIST_CLASSES,
     FASHION_FOLDERS,
+    Images,
     read_cifar10,
     read_cifar100,
     read_emnist,
@@ -248,41 +249,24 @@ def mnist1d() -> Split:
     return Split(x, y, test_x, test_y, 10)
 
 
-def mnist(*, root: Path) -> Split:
-    """Return MNIST from its four files, plain or gzipped. Each image is (1, 28, 28) in [0, 1]."""
-    return Split(*read_mnist(root), classes=10)
+def _load_images(read: Callable[[Path], Images], classes: int, *, root: Path) -> Split:
+    return Split(*read(root), classes=classes)
 
 
-def fashion_mnist(*, root: Path) -> Split:
-    """Return Fashion-MNIST from four files like MNIST's. Each image is (1, 28, 28) in [0, 1]."""
-    return Split(*read_mnist(root, FASHION_FOLDERS), classes=10)
-
-
-def cifar10(*, root: Path) -> Split:
-    """Return CIFAR-10 from its binary version. Each image is (3, 32, 32) in [0, 1]."""
-    return Split(*read_cifar10(root), classes=10)
-
-
-def cifar100(*, root: Path) -> Split:
-    """Return CIFAR-100 with its 100 fine classes. Each image is (3, 32, 32) in [0, 1]."""
-    return Split(*read_cifar100(root), classes=100)
-
-
-def _load_emnist(split: str, *, root: Path) -> Split:
-    return Split(*read_emnist(root, split), classes=EMNIST_CLASSES[split])
-
+_FASHION_MNIST = partial(_load_images, partial(read_mnist, folders=FASHION_FOLDERS), 10)
+_EMNIST = {split: partial(_load_images, partial(read_emnist, split=split), n) for split, n in EMNIST_CLASSES.items()}
 
 DATASETS: dict[str, Callable[..., Split]] = {
     "digits": digits,
     "synthetic": synthetic,
     "mnist1d": mnist1d,
-    "mnist": mnist,
-    "fashion_mnist": fashion_mnist,
-    "fmnist": fashion_mnist,
-    "cifar10": cifar10,
-    "cifar100": cifar100,
-    "emnist": partial(_load_emnist, "balanced"),
-    **{f"emnist_{split}": partial(_load_emnist, split) for split in EMNIST_CLASSES},
+    "mnist": partial(_load_images, read_mnist, 10),
+    "fashion_mnist": _FASHION_MNIST,
+    "fmnist": _FASHION_MNIST,
+    "cifar10": partial(_load_images, read_cifar10, 10),
+    "cifar100": partial(_load_images, read_cifar100, 100),
+    "emnist": _EMNIST["balanced"],
+    **{f"emnist_{split}": load_split for split, load_split in _EMNIST.items()},
 }
 OPTIONS = dict.fromkeys(name for loader in DATASETS.values() for name in inspect.signature(loader).parameters)
 """The options of all data sets, in order. Each but the seed is a key of `[data]` in a configuration."""
