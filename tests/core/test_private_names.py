@@ -44,7 +44,10 @@ OWN_PRIVATE_NAMES = {
     "byzflow.graph.scheduler": {"_get_pool_advice", "_may_use_pool"},  # of byzflow's steps
     "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
     "byzflow_flower.robust.waits.stragglers": {"_deliver_to_workers", "_get_attack_state"},  # of byzflow's grids
-    "byzflow_lightning.ddp.requeue": {"_stall_watch"},  # of the robust strategy
+    "byzflow_flower.robust.stored.checkpoint": {"_get_attack_state", "_set_attack_state"},
+    "byzflow_lightning.ddp.requeue": {"_stall_watch"},  # these three of the robust strategy
+    "byzflow_lightning.ddp.callback": {"_results_key"},
+    "byzflow_lightning.ddp.subclasses": {"_results_key"},
     "byzflow_lightning.reducer.faults.evidence": {  # of the FaultLog
         "_clipped_steps", "_common_failure", "_common_rejections", "_counts", "_earlier_record", "_episodes",
         "_faults", "_loaded_devices", "_loaded_exclusions", "_loaded_record", "_metric_gaps", "_places",

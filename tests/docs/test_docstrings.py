@@ -72,11 +72,12 @@ def test_gaps_are_found() -> None:
     assert list_undocumented_parts(add) == ["b", "result", "example"]
 
 
-def test_the_callback_and_the_strategy_describe_their_common_arguments_alike() -> None:
+def test_the_strategy_refers_to_the_callback_for_their_common_arguments() -> None:
     callback = read_parameter_docs(LIGHTNING["byzflow_lightning.RobustDDP"])
     strategy = read_parameter_docs(LIGHTNING["byzflow_lightning.RobustDDPStrategy"])
     del callback["allow_single_device"], strategy["ddp"]
-    assert callback == strategy
+    assert callback.keys() == strategy.keys()
+    assert {text.strip() for text in strategy.values()} == {"as in `RobustDDP`.", "likewise."}
 
 
 @pytest.mark.sweep(quick=4)
