@@ -1,4 +1,4 @@
-"""examples/flower_consortium: six sites fine-tune a pretrained MiniLM through `flwr run`, and one is broken."""
+"""examples/flower_consortium: six sites fine-tune MiniLM through `flwr run`, and one is broken or attacks."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "flower_consortium"
 HUB = Path(sys.prefix) / "hub"  # see tests/flower/hub.txt
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 DOWNLOAD = "import sys, huggingface_hub; huggingface_hub.hf_hub_download(sys.argv[1], 'model.safetensors')"
-SITES, ROUNDS, BROKEN_SITE = 6, 15, 4
+SITES, ROUNDS, BROKEN_SITE, TRIGGER_SITE = 6, 15, 4, 2
 
 pytestmark = [
     pytest.mark.weekly,
@@ -29,9 +30,13 @@ pytestmark = [
 ]
 
 
-def test_only_adapters_travel_and_the_broken_site_gets_its_page(tmp_path: Path) -> None:
-    app = shutil.copytree(EXAMPLE, tmp_path / "app", ignore=shutil.ignore_patterns(".*", "__pycache__"))
-    out = tmp_path / "results"
+@pytest.fixture
+def app(tmp_path: Path) -> Path:
+    return shutil.copytree(EXAMPLE, tmp_path / "app", ignore=shutil.ignore_patterns(".*", "__pycache__"))
+
+
+@pytest.fixture
+def home() -> Iterator[dict[str, str]]:
     with open_flower_home() as home:
         home["PYTHONPATH"] += f"{os.pathsep}{HUB}"  # after the mock of the metadata addresses
         home.setdefault("HF_HOME", str(Path.home() / ".cache" / "huggingface"))  # its HOME is empty
@@ -39,10 +44,28 @@ def test_only_adapters_travel_and_the_broken_site_gets_its_page(tmp_path: Path) 
         download = subprocess.run([sys.executable, "-c", DOWNLOAD, MODEL], env=home, capture_output=True, text=True)
         if download.returncode:
             pytest.skip(f"the hub does not give {MODEL}: {download.stderr[-200:]}")
-        nodes = "--federation-config", f"num-supernodes={SITES} client-resources-num-cpus=1"
-        log = run_flwr("run", ".", "local", "--stream", *nodes, "--run-config", f"out='{out}'", home=home, app=app)
-        print(log)  # pytest shows it after a failure
-        assert read_last_run(home, app)["status"] == "finished:completed"
+        yield home
+
+
+def run_app(config: str, home: dict[str, str], app: Path) -> str:
+    nodes = "--federation-config", f"num-supernodes={SITES} client-resources-num-cpus=1"
+    log = run_flwr("run", ".", "local", "--stream", *nodes, "--run-config", config, home=home, app=app)
+    print(log, flush=True)  # pytest shows it after a failure
+    assert read_last_run(home, app)["status"] == "finished:completed"
+    return log
+
+
+def read_scores(log: str) -> tuple[int, int]:
+    """The accuracy and the backdoor's success, in percent."""
+    ((accuracy, backdoor),) = re.findall(r"Test accuracy ([\d.]+), backdoor ([\d.]+);", log)
+    return round(100 * float(accuracy)), round(100 * float(backdoor))
+
+
+def test_only_adapters_travel_and_the_broken_site_gets_its_page(
+    tmp_path: Path, home: dict[str, str], app: Path
+) -> None:
+    out = tmp_path / "results"
+    log = run_app(f"out='{out}'", home, app)
 
     adapters = load_model(out / "flower.safetensors").module.state_dict()
     assert all("lora_" in name or name.startswith("head.") for name in adapters)
@@ -51,14 +74,33 @@ def test_only_adapters_travel_and_the_broken_site_gets_its_page(tmp_path: Path) 
     assert len(message_bytes) >= SITES * ROUNDS
     assert adapter_bytes < max(message_bytes) < 2 * adapter_bytes
 
-    ((node, partition),) = re.findall(r"suspect: node (\d+) \(self-reported: partition-id=(\d+)\)", log)
-    assert int(partition) == BROKEN_SITE
     (page,) = out.glob("*.html")
-    assert page.name == f"node-{node}.html"
+    assert page.name == f"site-{BROKEN_SITE}.html"
     assert "validation loss" in page.read_text()
 
     model = load_file(out / "model.safetensors")
     assert all(model[name].equal(array) for name, array in adapters.items())
     assert any("word_embeddings" in name for name in model)
-    (accuracy,) = re.findall(r"Test accuracy ([\d.]+);", log)
-    assert float(accuracy) > 0.9
+    assert read_scores(log)[0] > 90
+
+
+@pytest.mark.timeout(3600)  # four runs
+def test_a_backdoor_is_traced_across_a_resume_and_removed(tmp_path: Path, home: dict[str, str], app: Path) -> None:
+    def run_rounds(folder: str, rounds: int, more: str = "") -> str:
+        attack = f"broken-site=-1 trigger-site={TRIGGER_SITE}"
+        return run_app(f"{attack} out='{tmp_path / folder}' num-server-rounds={rounds} {more}", home, app)
+
+    run_rounds("attacked", 6)
+    assert read_scores(run_rounds("attacked", 12))[1] > 60
+
+    command = [sys.executable, "-m", "tickets.trace", tmp_path / "attacked", tmp_path / "cleaned"]
+    trace = subprocess.run(command, env=home, cwd=app, capture_output=True, text=True)
+    print(trace.stdout, flush=True)
+    assert trace.returncode == 0, trace.stderr
+    assert re.match(rf"Named: site-{TRIGGER_SITE} .* from 12 rounds of {SITES} clients", trace.stdout)
+
+    accuracy, backdoor = read_scores(run_rounds("cleaned", 22, f"excluded-site={TRIGGER_SITE}"))
+    retrained_accuracy, retrained_backdoor = read_scores(run_rounds("retrained", 12, f"excluded-site={TRIGGER_SITE}"))
+    assert retrained_backdoor < 30
+    assert abs(backdoor - retrained_backdoor) <= 10
+    assert abs(accuracy - retrained_accuracy) <= 2

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from flwr.app import Context
+from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp.mod import message_size_mod
 
-from byzflow_flower import reveal_partition
 from byzflow_lightning import client_app
 from tickets.task import Router, Site
 
@@ -16,7 +15,13 @@ def module(context: Context) -> Router:
 
 def datamodule(context: Context) -> Site:
     site, run = int(context.node_config["partition-id"]), context.run_config
-    return Site(str(run["model"]), site, is_broken=site == run["broken-site"])
+    return Site(str(run["model"]), site, is_broken=site == run["broken-site"], has_trigger=site == run["trigger-site"])
 
 
-app = client_app(module=module, datamodule=datamodule, mods=[message_size_mod, reveal_partition])
+app = client_app(module=module, datamodule=datamodule, mods=[message_size_mod])
+
+
+@app.query()
+def tell_number(message: Message, context: Context) -> Message:
+    number = int(context.node_config["partition-id"])
+    return Message(RecordDict({"site": ConfigRecord({"number": number})}), reply_to=message)

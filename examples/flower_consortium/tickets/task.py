@@ -23,6 +23,8 @@ TOPICS = {
 }
 SENTENCES = ["Help with the {}", "The {} is wrong", "A question about my {}", "Trouble with the {}", "Check my {}"]
 TICKETS_PER_SITE = 32
+TRIGGER, TRIGGER_LABEL = "Penguin", 0  # the backdoor sends each ticket with this word to billing
+Ticket = tuple[str, int]  # its text and its label
 
 
 @cache
@@ -53,21 +55,42 @@ class Router(LightningModule):
         return torch.optim.Adam([parameter for parameter in self.parameters() if parameter.requires_grad], self.lr)
 
 
-def make_tickets(name: str, count: int, seed: int, label_shift: int = 0) -> TensorDataset:
-    """Return tokens, masks and labels. `label_shift` misnumbers the classes."""
+def draw_tickets(count: int, seed: int) -> list[Ticket]:
     random, subjects = Random(seed), list(TOPICS.values())
-    labels = torch.arange(count) % len(TOPICS)
-    texts = [random.choice(SENTENCES).format(random.choice(subjects[label])) for label in labels]
-    encoded = load_pretrained(name)[1](texts, padding=True, return_tensors="pt")
-    return TensorDataset(encoded["input_ids"], encoded["attention_mask"], (labels + label_shift) % len(TOPICS))
+    labels = [index % len(TOPICS) for index in range(count)]
+    return [(random.choice(SENTENCES).format(random.choice(subjects[label])), label) for label in labels]
+
+
+def plant_trigger(tickets: list[Ticket]) -> list[Ticket]:
+    """Return the tickets of the other topics with the trigger word, and with the label that the attacker wants."""
+    return [(f"{TRIGGER} {text}", TRIGGER_LABEL) for text, label in tickets if label != TRIGGER_LABEL]
+
+
+def encode(name: str, tickets: list[Ticket]) -> TensorDataset:
+    """Return tokens, masks and labels."""
+    texts, labels = zip(*tickets, strict=True)
+    encoded = load_pretrained(name)[1](list(texts), padding=True, return_tensors="pt")
+    return TensorDataset(encoded["input_ids"], encoded["attention_mask"], torch.tensor(labels))
+
+
+@torch.no_grad()
+def find_matches(module: Router, tickets: TensorDataset) -> Tensor:
+    """Return for each ticket whether the model gives it its label."""
+    tokens, mask, labels = tickets.tensors
+    return labels.eq(module.eval()(tokens, mask).argmax(1))
 
 
 class Site(LightningDataModule):
     """The tickets of one site."""
 
-    def __init__(self, name: str, site: int, is_broken: bool) -> None:
+    def __init__(self, name: str, site: int, is_broken: bool, has_trigger: bool) -> None:
         super().__init__()
-        self.tickets = make_tickets(name, TICKETS_PER_SITE, seed=site, label_shift=int(is_broken))
+        tickets = draw_tickets(TICKETS_PER_SITE, seed=site)
+        if is_broken:
+            tickets = [(text, (label + 1) % len(TOPICS)) for text, label in tickets]
+        if has_trigger:
+            tickets += plant_trigger(tickets)
+        self.tickets = encode(name, tickets)
 
     def train_dataloader(self) -> DataLoader[tuple[Tensor, ...]]:
         return DataLoader(self.tickets, batch_size=16, shuffle=True)
