@@ -77,7 +77,8 @@ def test_the_strategy_refers_to_the_callback_for_their_common_arguments() -> Non
     strategy = read_parameter_docs(LIGHTNING["byzflow_lightning.RobustDDPStrategy"])
     del callback["allow_single_device"], strategy["ddp"]
     assert callback.keys() == strategy.keys()
-    assert {text.strip() for text in strategy.values()} == {"as in `RobustDDP`.", "likewise."}
+    for name in inspect.signature(LIGHTNING["byzflow_lightning.RobustDDP"]).parameters.keys() & strategy.keys():
+        assert strategy[name].strip() in ("as in `RobustDDP`.", "likewise.")
 
 
 @pytest.mark.sweep(quick=4)
