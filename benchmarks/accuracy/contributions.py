@@ -1,6 +1,6 @@
 """Trace backdoors and ordinary errors to clients, and compare removal with retraining.
 
-    PYTHONPATH=.venv/hub python -m benchmarks.accuracy.contributions [--tuning] [--kinds images,text] [--seeds 2]
+    PYTHONPATH=.venv/hub python -m benchmarks.accuracy.contributions [--tuning] [--kinds images,text] [--seeds 4]
 
 Without `--tuning`, it runs the held-out tasks and seeds. It needs transformers, except for the regressions and the
 tuning images.
@@ -204,7 +204,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tuning", action="store_true", help="the tasks and seeds that served to choose the rule")
     parser.add_argument("--kinds", default=",".join(HELD_OUT))
-    parser.add_argument("--seeds", type=int, default=2)
+    parser.add_argument("--seeds", type=int, default=4)
     options = parser.parse_args(arguments)
     tasks, first_seed = (TUNING, 0) if options.tuning else (HELD_OUT, FIRST_HELD_OUT_SEED)
     answers: Answers = defaultdict(list)
