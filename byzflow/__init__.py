@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from byzflow.aggregation.validation_loss import ValidationLoss as ValidationLoss
     from byzflow.api import aggregate as aggregate
     from byzflow.api import attack as attack
-    from byzflow.contributions import load_contributions as load_contributions
-    from byzflow.contributions import remove_from_checkpoint as remove_from_checkpoint
     from byzflow.engine.result import Aggregation as Aggregation
     from byzflow.engine.screening import ScreenedMixing as ScreenedMixing
     from byzflow.errors import ByzflowError as ByzflowError
@@ -52,7 +50,6 @@ __all__, __getattr__, __dir__ = export_lazily(
     __name__,
     {
         "api": "aggregate attack",
-        "contributions": "load_contributions remove_from_checkpoint",
         "engine.result": "Aggregation",
         "errors": "ByzflowError",
         "federation": "AttackNode Federation LearnerNode",

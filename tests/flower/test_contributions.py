@@ -11,9 +11,9 @@ from flwr.server import strategy as older
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAdam, FedAvg, FedAvgM
 from safetensors.numpy import load_file
 
-import byzflow
 from byzflow.aggregation import contributions as sums_module
 from byzflow.checkpoints.run_folder import FLOWER_FILE, list_kept_rounds
+from byzflow.contributions import load_contributions, remove_from_checkpoint
 from byzflow.errors import ArgumentError, CheckpointError, SpecError
 from byzflow_flower import LocalGrid, Robust, legacy
 from tests.flower.commands import invoke_cli
@@ -52,7 +52,7 @@ def test_a_resume_and_a_rollback_have_the_sums_of_an_undisturbed_run(tmp_path):
     train(2, **options)
     resumed, model = train(4, **options)
     np.testing.assert_equal(read_sums(resumed.contributions), read_sums(train(4)[0].contributions))
-    stored = byzflow.load_contributions(tmp_path / "run")
+    stored = load_contributions(tmp_path / "run")
     np.testing.assert_equal(read_sums(stored), read_sums(resumed.contributions))
     assert list(stored._sums.shapes) == ["layer.weight", "layer.bias"]
     assert_sums_add_up(stored, model)
@@ -95,7 +95,7 @@ def test_a_sum_follows_its_name_to_a_new_id(tmp_path):
     robust, model = train(3, grid, checkpoint=tmp_path, node_names={900: "Leeds", 102: "York"})
     assert sorted(read_sums(robust.contributions)) == [*range(101, 107), 900]
     assert_sums_add_up(robust.contributions, model)
-    stored = byzflow.load_contributions(tmp_path)
+    stored = load_contributions(tmp_path)
     np.testing.assert_equal(stored.remove(model, ["Leeds"]), stored.remove(model, [900]))
     assert "Leeds (900)" in str(stored.trace(lambda arrays, x: x @ arrays["layer.bias"], model, *np.ones((2, 100, 4))))
 
@@ -123,18 +123,18 @@ def test_a_new_folder_resumes_with_the_cleaned_model_and_without_the_site(kind, 
     options = {"keep_checkpoints": keeps, "node_names": {102: "Leeds"}}
     robust, model = train(3, strategy=kind(fraction_evaluate=0.0), checkpoint=source, exclude_nodes=[106], **options)
     files = {file: file.read_bytes() for file in source.rglob("*") if file.is_file()}
-    arguments = byzflow.remove_from_checkpoint(source, ["Leeds"], target)
+    arguments = remove_from_checkpoint(source, ["Leeds"], target)
     assert arguments == {"checkpoint": str(target), "exclude_nodes": [106, 102], "contributions": True}
     assert files == {file: file.read_bytes() for file in source.rglob("*") if file.is_file()}
     cleaned = robust.contributions.remove(model, [102])
     np.testing.assert_equal(load_file(target / "global_model.safetensors"), cleaned)
     assert list(list_kept_rounds(target / FLOWER_FILE)) == ([0] if keeps else [])  # later ones would bring it back
     with pytest.raises(ArgumentError, match="no sum of its own"):
-        byzflow.remove_from_checkpoint(target, ["Leeds"], tmp_path / "twice")
+        remove_from_checkpoint(target, ["Leeds"], tmp_path / "twice")
     with pytest.raises(ArgumentError, match=r"got \[\]"):
-        byzflow.remove_from_checkpoint(source, [], tmp_path / "nobody")
+        remove_from_checkpoint(source, [], tmp_path / "nobody")
     with pytest.raises(CheckpointError, match="exists already"):
-        byzflow.remove_from_checkpoint(source, [102], target)
+        remove_from_checkpoint(source, [102], target)
 
     sent = []
     grid = make_grid_from_update(lambda arrays, place: sent.append(arrays) or arrays, n=107)
@@ -145,7 +145,7 @@ def test_a_new_folder_resumes_with_the_cleaned_model_and_without_the_site(kind, 
     if kind is not FedAdam:  # its moments move on
         torch.testing.assert_close(last, cleaned)
 
-    byzflow.remove_from_checkpoint(source, [102], tmp_path / "forgetful")
+    remove_from_checkpoint(source, [102], tmp_path / "forgetful")
     train(4, strategy=kind(fraction_evaluate=0.0), checkpoint=tmp_path / "forgetful", exclude_nodes=[106])
     assert "exclude_nodes=[106, 102]" in caplog.text
 
@@ -156,7 +156,7 @@ def test_a_resume_discards_sums_only_on_request(tmp_path):
         train(2, checkpoint=tmp_path, contributions=None)
     train(2, checkpoint=tmp_path, contributions=False)
     with pytest.raises(CheckpointError, match="has no contributions"):
-        byzflow.load_contributions(tmp_path)
+        load_contributions(tmp_path)
     robust, model = train(4, checkpoint=tmp_path)
     assert robust.contributions._sums.rounds == 2
     assert_sums_add_up(robust.contributions, model)
@@ -180,7 +180,7 @@ def test_the_older_api_keeps_sums_by_client_id(tmp_path):
     assert_sums_add_up(first.contributions, dict(zip("012", model, strict=True)))
     first.robust.save_state(tmp_path / "state")
     np.testing.assert_equal(
-        byzflow.load_contributions(tmp_path / "state").remove(model, ["b"]), first.contributions.remove(model, ["b"])
+        load_contributions(tmp_path / "state").remove(model, ["b"]), first.contributions.remove(model, ["b"])
     )
     second.robust.load_state(tmp_path / "state")
     run_fit_rounds(second, 1, cids=list("edcb"))  # they get other node ids

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.utils.data import TensorDataset
 
-import byzflow
+from byzflow.contributions import load_contributions, remove_from_checkpoint
 from tickets.task import Router, draw_tickets, encode, find_matches, plant_trigger
 
 
@@ -32,10 +32,10 @@ def main(folder: Path, new_folder: Path, name: str) -> None:
         tokens, mask, labels = tickets.tensors
         return functional.cross_entropy(module(tokens, mask), labels, reduction="none")
 
-    result = byzflow.load_contributions(folder).trace(loss, arrays, wrong, ordinary)
+    result = load_contributions(folder).trace(loss, arrays, wrong, ordinary)
     print(result)
     if result.named is not None:
-        byzflow.remove_from_checkpoint(folder, [result.named], to=new_folder)
+        remove_from_checkpoint(folder, [result.named], to=new_folder)
         print(f"{new_folder} resumes the run without the share of {result.names[result.named]}")
 
 

@@ -9,6 +9,7 @@ from flwr.serverapp.strategy import FedAvg
 from safetensors.numpy import load_file
 
 import byzflow
+from byzflow.contributions import load_contributions, remove_from_checkpoint
 from byzflow_flower import Robust
 
 from . import flower_tools
@@ -44,10 +45,10 @@ def stored_server_removes_a_sender():
 
 @program
 def stored_run_traces_and_removes_a_site():
-    contributions = byzflow.load_contributions("run")
+    contributions = load_contributions("run")
     model = load_file("run/global_model.safetensors")
     result = contributions.trace(lambda arrays, x: -x @ arrays["w"], model, np.ones((5, 2)), np.zeros((100, 2)))
-    arguments = byzflow.remove_from_checkpoint("run", ["Leeds"], "cleaned")
+    arguments = remove_from_checkpoint("run", ["Leeds"], "cleaned")
     resumed = flower_tools.start(make_strategy(**arguments), rounds=4)
     return {
         "pushes": result.pushes,
