@@ -36,7 +36,7 @@ MAX_MAGNITUDE = 1e140  # larger float64 coordinates are clamped in combinations,
 
 
 class _Arranged:
-    """Base class of all kinds of rows. It holds their layout, and converts further vectors to it."""
+    """Base class of all kinds of rows, which are read as `Rows` are. It converts further vectors to their layout."""
 
     layout: Layout
 
@@ -238,28 +238,22 @@ class Shifted(_Arranged):
 
     @property
     def n(self) -> int:
-        """The number of rows."""
         return self.rows.n
 
     @property
     def width(self) -> int:
-        """The number of rows that a tile reads."""
         return self.rows.n + 1
 
     def tile(self, span: Span) -> Tensor:
-        """Return a copy of these coordinates of every row: (n, stop - start) in the layout's dtype."""
         return self.rows.tile(span).sub_(self.origin.tile(span))
 
     def pick(self, coordinates: Tensor) -> Tensor:
-        """Return some coordinates of every row, numbered through the leaves: (n, k) in the layout's dtype."""
         return self.rows.pick(coordinates).sub_(self.origin.pick(coordinates))
 
     def take(self, indices: Sequence[int]) -> Shifted:
-        """Return the rows at these indices. They share memory."""
         return Shifted(self.rows.take(indices), self.origin)
 
     def cut(self, span: Span) -> Shifted:
-        """Return rows that hold only these coordinates. They share memory."""
         return Shifted(self.rows.cut(span), self.origin.cut(span))
 
 
@@ -360,11 +354,9 @@ class Ranked(_Arranged):
         self.layout, self.rows, self.rank = rows.layout, rows, rank
 
     def tile(self, span: Span) -> Tensor:
-        """Return these coordinates: (1, stop - start) in the layout's dtype."""
         return self.rank(self.rows.cut(span)).to(self.dtype).unsqueeze(0)
 
     def pick(self, coordinates: Tensor) -> Tensor:
-        """Return some coordinates, numbered through the leaves: (1, k) in the layout's dtype."""
         return self.rank(Rows.of(self.rows.pick(coordinates))).to(self.dtype).unsqueeze(0)
 
     def take(self, indices: Sequence[int]) -> Ranked:
@@ -372,7 +364,6 @@ class Ranked(_Arranged):
         return self
 
     def cut(self, span: Span) -> Ranked:
-        """Return a row that holds only these coordinates."""
         return Ranked(self.rows.cut(span), self.rank)
 
 

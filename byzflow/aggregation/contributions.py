@@ -29,7 +29,7 @@ from byzflow.rows import TILE_ELEMENTS, Shifted, view_as_tensor
 Arrays = Mapping[str, Any]
 Client = int | str
 Vector = NDArray[np.float32]  # sums in bfloat16 were a third off after 1,000 rounds
-Part = tuple[Shifted, Aggregation, Sequence[Any]]  # a call of the aggregator, and the sender of each row
+Part = tuple[Shifted, Aggregation, Sequence[int]]  # a call of the aggregator, and each row's place in the round
 BYTES_PER_NUMBER = 4
 MAX_BYTES = 2 << 30  # of the clients' own sums. The shared sum and the first model come on top
 SHARED = "other clients"  # the key of the one sum for all that found no room
@@ -42,6 +42,7 @@ class Sums:
     """
 
     def __init__(self, state: Mapping[str, Any] | None = None) -> None:
+        """Take copies of a state's vectors. NumPy raises ValueError for an invalid shape, or a wrong length."""
         self.shapes: dict[str, tuple[int, ...]] = {}
         self.start: Vector = np.zeros(0, np.float32)
         self.by_client: dict[Client, Vector] = {}
@@ -50,8 +51,17 @@ class Sums:
         self.rounds = 0
         self._has_begun = False
         self._clients: Mapping[Any, Client] = {}
-        if state is not None:
-            self._load(state)
+        if state is None:
+            return
+        labels = json.loads(state["labels"])
+        self.shapes = {name: np.broadcast_shapes(shape) for name, shape in labels["shapes"].items()}
+        size = sum(map(math.prod, self.shapes.values()))
+        self.start, *sums = (np.array(x, np.float32).reshape(size) for x in (state["start"], *state["sums"].values()))
+        self.by_client = dict(zip(labels["clients"], sums, strict=True))
+        self.names = dict(labels["names"])
+        self.ties = dict(labels["ties"])
+        self.rounds = int(state["rounds"])
+        self._has_begun = self.rounds > 0
 
     def check_aggregator(self, operator: Operator) -> None:
         """Raise SpecError unless the result is a weighted sum of the updates. Other weights are only estimates."""
@@ -98,18 +108,18 @@ class Sums:
                 self.by_client[successor] = self.by_client.pop(client) + self.by_client.get(successor, 0)
 
     def book_round(
-        self, parts: list[Part], start: Arrays, step: Arrays, divisors: Mapping[Any, float], operator: Operator
+        self, parts: list[Part], sent: Any, step: Arrays, divisors: Mapping[Any, float], operator: Operator
     ) -> list[str]:
         """Add a round, empty its `parts`, and return the changed arrays that found no room.
 
-        An array of `step` is that of its last part, over its divisor.
+        `sent` is the round's `RoundUpdates`. An array of `step` is that of its last part, over its divisor.
         """
         pending = set(step)
         omitted = []
         if averages_statistics(operator):  # a removal could make a variance negative
-            pending.difference_update(find_statistics(start))
+            pending.difference_update(find_statistics(sent.start))
         while parts:
-            rows, result, senders = parts.pop()
+            rows, result, places = parts.pop()
             accepted = sorted(set(range(rows.n)).difference(result.rejected))
             rows = rows.take(accepted)
             terms = _list_terms(result, accepted, len(rows.layout.leaves))
@@ -119,7 +129,7 @@ class Sums:
             if changed := [name for name in new if _is_changed(step[name], rows, leaves[name], terms)]:
                 senders_by_leaf = (ArrayPasses(rows).norms.l2 > 0).sum(1)
                 changed.sort(key=lambda name: -senders_by_leaf[leaves[name]])  # an attacker's own arrays come last
-                omitted += self._add_arrays({name: start[name] for name in changed}, rows.n)
+                omitted += self._add_arrays({name: sent.start[name] for name in changed}, rows.n)
             offsets = np.zeros(len(terms), np.int64)
             factors = np.zeros((len(terms), 1))
             for name, place in self.locate_arrays().items():
@@ -127,7 +137,7 @@ class Sums:
                     offsets[leaves[name]] = place.start
                     factors[leaves[name]] = 1 / divisors.get(name, 1)
             terms[..., 1] *= factors
-            _add_terms([self._open_sum(senders[row]) for row in accepted], offsets, rows, terms)
+            _add_terms([self._open_sum(sent.senders[places[row]]) for row in accepted], offsets, rows, terms)
         self.rounds += 1
         return omitted
 
@@ -146,18 +156,6 @@ class Sums:
         }
         sums = {str(place): total for place, total in enumerate(self.by_client.values())}
         return {"rounds": self.rounds, "labels": json.dumps(labels), "start": self.start, "sums": sums}
-
-    def _load(self, state: Mapping[str, Any]) -> None:
-        """Take copies of the vectors. NumPy raises ValueError for an invalid shape, or a vector of another length."""
-        labels = json.loads(state["labels"])
-        self.shapes = {name: np.broadcast_shapes(shape) for name, shape in labels["shapes"].items()}
-        size = sum(map(math.prod, self.shapes.values()))
-        self.start, *sums = (np.array(x, np.float32).reshape(size) for x in (state["start"], *state["sums"].values()))
-        self.by_client = dict(zip(labels["clients"], sums, strict=True))
-        self.names = dict(labels["names"])
-        self.ties = dict(labels["ties"])
-        self.rounds = int(state["rounds"])
-        self._has_begun = self.rounds > 0
 
     def _add_arrays(self, arrays: Arrays, senders: int) -> list[str]:
         """Add each array that leaves room for all sums so far, and for so many senders. Return the others."""

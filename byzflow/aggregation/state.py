@@ -262,7 +262,7 @@ def _encode_column(values: list[Any], tensors: dict[str, Tensor], keys: tuple[st
         _check_mapping(columns, keys)
         encoded = {key: _encode_column(column, tensors, (*keys, key)) for key, column in columns.items()}
         return {"layouts": layouts, "places": places, "columns": encoded}
-    forms, places = _number_kinds(map(_get_form, values))
+    forms, places = _number_kinds((type(x), getattr(x, "dtype", None), getattr(x, "shape", None)) for x in values)
     if len(forms) > 1:
         groups: list[list[Any]] = [[] for _ in forms]
         for place, value in zip(places, values, strict=True):
@@ -297,10 +297,6 @@ def _number_kinds(kinds: Iterable[Hashable]) -> tuple[list[Hashable], list[int]]
     distinct: dict[Hashable, int] = {}
     places = [distinct.setdefault(kind, len(distinct)) for kind in kinds]
     return list(distinct), places
-
-
-def _get_form(value: Any) -> Hashable:
-    return type(value), getattr(value, "dtype", None), getattr(value, "shape", None)
 
 
 def _decode_tree(value: Any, tensors: Mapping[str, Tensor]) -> Any:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import errno
 import shutil
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 
 from byzflow.aggregation.state import get_previous_path, get_scratch_folder
@@ -33,19 +33,11 @@ class RunLock:
         self.acquire()
 
     def __exit__(self, *error: object) -> None:
-        self.close()
-
-    @contextmanager
-    def hold(self) -> Iterator[None]:
-        """Hold the lock in a block. It stays held for any other holder, since the calls of a run may overlap."""
-        self.acquire()
-        try:
-            yield
-        finally:
-            if self._holders > 1:
-                self._holders -= 1
-            else:
-                self.close()
+        """The lock stays held for any other holder, since the calls of a run may overlap."""
+        if self._holders > 1:
+            self._holders -= 1
+        else:
+            self.close()
 
     def acquire(self) -> None:
         """Raises FederationError if another run has the lock or has taken over, or if the folder cannot be written."""

@@ -37,7 +37,7 @@ def has_privacy(saved: Mapping[str, Any]) -> bool:
     return bool(saved.get(ACCOUNTANT) or _find_own_accountants(saved))
 
 
-def rewind_run(checkpoint: Path, rounds: int, folder: Path, suspects: SuspectHistory | None = None) -> None:
+def rewind_run(checkpoint: Path, rounds: int, folder: Path, suspects: SuspectHistory) -> None:
     """Make a folder that resumes after a kept round, with the privacy that the whole run has spent.
 
     `suspects` is the history of the whole run. The new folder keeps what still holds of it.
@@ -52,12 +52,11 @@ def rewind_run(checkpoint: Path, rounds: int, folder: Path, suspects: SuspectHis
         saved[ABANDONED] = {"first": rounds + 1, "last": max([int(newest["rounds"]), *read_abandoned(newest)])}
         if DISCARDED in newest:
             saved[DISCARDED] = _count_trained_rounds(newest) - rounds
-        if suspects is not None:
-            earlier = read_suspect_history(saved) or SuspectHistory()
-            earlier.suspects |= suspects.select_involved(rounds)
-            earlier.excluded = suspects.list_exclusions()
-            earlier.outside_schema = suspects.outside_schema
-            saved.setdefault(NOTES, {})[SUSPECT_HISTORY] = earlier.to_json()
+        earlier = read_suspect_history(saved) or SuspectHistory()
+        earlier.suspects |= suspects.select_involved(rounds)
+        earlier.excluded = suspects.list_exclusions()
+        earlier.outside_schema = suspects.outside_schema
+        saved.setdefault(NOTES, {})[SUSPECT_HISTORY] = earlier.to_json()
     write_folder(checkpoint, saved, folder, last_kept=rounds)
 
 

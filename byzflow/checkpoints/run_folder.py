@@ -198,15 +198,11 @@ def list_kept_rounds(checkpoint: Path) -> dict[int, Path]:
     return dict(sorted((int(file.stem), file) for file in files if re.fullmatch("[0-9]+", file.stem)))
 
 
-def make_notes(
-    suspects: Iterable[str], rounds_file: str | Path | None, history: SuspectHistory | None = None
-) -> dict[str, Any]:
+def make_notes(suspects: Iterable[str], rounds_file: str | Path | None, history: SuspectHistory) -> dict[str, Any]:
     """Return the entry of a checkpoint for `byzflow rewind`. `rounds_file` gives the run's verdict."""
     time = datetime.now(UTC).isoformat(timespec="seconds")
     file = "" if rounds_file is None else str(Path(rounds_file).absolute())
-    notes = {"time": time, "suspects": ", ".join(suspects), "rounds_file": file}
-    if history is not None:
-        notes[SUSPECT_HISTORY] = history.to_json()
+    notes = {"time": time, "suspects": ", ".join(suspects), "rounds_file": file, SUSPECT_HISTORY: history.to_json()}
     return {NOTES: notes}
 
 

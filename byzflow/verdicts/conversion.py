@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any
@@ -21,10 +21,10 @@ AUDIT_FIELDS = ("weights", "departed", "set_aside", "unmatched_exclusions", "joi
 _name_node = lru_cache(maxsize=1 << 16)(name_node)  # so that all rounds share one text for a name
 
 
-def convert_run(records: Iterable[RoundRecord | RoundAudit], earlier: Sequence[Round] = ()) -> list[Round]:
-    """Return the rounds of training of one run after its `earlier` ones, each with the evaluation that follows it."""
-    rounds = {round.number: round for round in earlier}
-    latest = earlier[-1] if earlier else None
+def convert_run(records: Iterable[RoundRecord | RoundAudit]) -> list[Round]:
+    """Return the rounds of training of one run, each with the evaluation that follows it."""
+    rounds: dict[int, Round] = {}
+    latest: Round | None = None
     for record in records:
         if isinstance(record, RoundRecord) or record.step == "train":
             latest = share_tables(latest, convert_record(record))

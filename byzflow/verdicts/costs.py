@@ -7,13 +7,10 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from statistics import median, median_low
-from typing import TYPE_CHECKING
 
 from byzflow.common.text.name_lists import join_names
 from byzflow.errors import sanitize_line
-
-if TYPE_CHECKING:
-    from byzflow.verdicts.rounds import Round
+from byzflow.verdicts.rounds import Round
 
 IDLE, FEW_REPLIES, LARGE_SITES = STATES = "idle", "few replies", "large sites"
 UNLEARNED = "unlearned arrays"

@@ -25,7 +25,6 @@ class RunFile(RecordFile):
 
     run_index = -1
     _converted: Sequence[Record] = ()
-    _rounds_by_id: Sequence[Round] = ()
     _rounds: Sequence[Round] = ()
 
     @property
@@ -34,17 +33,12 @@ class RunFile(RecordFile):
 
     @property
     def rounds(self) -> Sequence[Round]:
-        """The rounds of the run, with one name for each site. Of a file that grows, only new records are converted."""
+        """The rounds of the run, with one name for each site."""
         if self.faults:
             return list(map(convert_fault, self.faults))
         records = self.records
-        num_kept = len(self._converted)
-        if num_kept > len(records) or (num_kept and records[num_kept - 1] is not self._converted[-1]):
-            num_kept = 0  # a restart has replaced them
-            self._rounds_by_id = self._rounds = self._converted = ()
-        if num_kept < len(records):
-            self._rounds_by_id = convert_run(records[num_kept:], self._rounds_by_id)
-            self._rounds = apply_latest_names(self._rounds_by_id)
+        if len(records) != len(self._converted) or (records and records[-1] is not self._converted[-1]):
+            self._rounds = apply_latest_names(convert_run(records))
             self._converted = list(records)
         return self._rounds
 

@@ -41,9 +41,6 @@ class Entry:
 
     __setstate__ = restore_state
 
-    def has_cause(self, cause: str) -> bool:
-        return cause in self.causes
-
     def format_participant(self) -> str:
         return f"{self.participant} (self-reported: {self.claim})" if self.claim else self.participant
 
@@ -95,10 +92,6 @@ class Usage:
     calm_rounds: int = 0
     longest_pause: int = 0
     """These two count its rounds since that problem, and between two problems."""
-
-    @property
-    def has_recovered(self) -> bool:
-        return self.calm_rounds >= MIN_CALM_ROUNDS + self.longest_pause
 
     def is_often(self, rounds: int) -> bool:
         return rounds >= max(MIN_SHARE_ROUNDS, MIN_EXCLUDED_SHARE * self.rounds)
@@ -153,7 +146,8 @@ class Usage:
 
     def assess(self, kind: str, has_protection_failed: bool) -> str:
         """Return what speaks against a present fault, or ""."""
-        if kind in (SUSPECT, REJECTED, FAILED) and self.has_recovered and not has_protection_failed:
+        has_recovered = self.calm_rounds >= MIN_CALM_ROUNDS + self.longest_pause
+        if kind in (SUSPECT, REJECTED, FAILED) and has_recovered and not has_protection_failed:
             caveat = ", but evidence can also fade: confirm the repair" if kind == SUSPECT else ""
             return f"It appears to have recovered after round {self.last_problem}{caveat}"
         if kind == SUSPECT and self.is_copy:

@@ -77,20 +77,21 @@ def judge_faults(
         fault_steps = [fault.step for fault in faults]
         verdict = Verdict(min(fault_steps), max(fault_steps), None, unit="step")
     all_summaries = summarize_faults(faults)
+    harmless = {kind: [summary for summary in all_summaries if summary.kind == kind] for kind in HARMLESS_KINDS}
     wandering = select_wandering_faults(all_summaries, verdict.participants)
-    differences = sorted(_select_kind(all_summaries, DIFFERS), key=lambda summary: -summary.count_at_least)
-    differences += _select_kind(all_summaries, REPLAY_BITS)
+    differences = sorted(harmless[DIFFERS], key=lambda summary: -summary.count_at_least)
+    differences += harmless[REPLAY_BITS]
     excused = [*wandering, *_select_withdrawn_faults(all_summaries)]
     summaries = [summary for summary in all_summaries if summary.kind not in HARMLESS_KINDS and summary not in excused]
     summaries.sort(key=lambda summary: summary.kind != EXCLUDED)  # an exclusion has changed the training
-    findings = _list_findings(summaries, differences, _select_kind(all_summaries, RETURNED), last_steps or {})
+    findings = _list_findings(summaries, differences, harmless[RETURNED], last_steps or {})
     named = {f"rank {summary.rank}" for summary in all_summaries if summary.kind not in (REPLAY_BITS, COMMON_FAILURE)}
     further = [finding for finding in verdict.findings if finding.participant not in named]
     advised = [*summaries, *differences]
     advice = f"Next, for rank {advised[0].rank}: {advised[0].advice}." if advised else verdict.advice
     training = dict(verdict.training)
-    common = _select_kind(all_summaries, COMMON_FAILURE)
-    rare_samples = _select_kind(all_summaries, RARE_SAMPLE)
+    common = harmless[COMMON_FAILURE]
+    rare_samples = harmless[RARE_SAMPLE]
     if common:
         training.setdefault("data", describe_common_failure(common[-1].evidence))
     elif wandering:
@@ -99,10 +100,6 @@ def judge_faults(
         first = rare_samples[0]
         training.setdefault("data", f"Rank {first.rank}: {first.evidence}. Next: {first.advice}.")
     return replace(verdict, findings=(*findings, *further), advice=advice, training=training)
-
-
-def _select_kind(summaries: Sequence[FaultSummary], kind: str) -> list[FaultSummary]:
-    return [summary for summary in summaries if summary.kind == kind]
 
 
 def _list_findings(

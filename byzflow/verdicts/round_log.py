@@ -87,7 +87,8 @@ class RoundLog(LoggedFindings):
     def add_round(self, round: Round) -> list[str]:
         """Keep a round, and return a line for each change of the suspects, and for each new finding."""
         lines = describe_changes(self.rounds[-1].suspects if self.rounds else None, round.suspects)
-        lines += list_new_failures(round.basis, round.count_present_suspects(), len(round.participants), self._failures)
+        num_suspects = sum(name in (round.suspects or ()) for name in round.list_senders())
+        lines += list_new_failures(round.basis, num_suspects, len(round.participants), self._failures)
         shortage = f"shortage {round.lacks_majority} {round.is_idle}"
         if "votes" in round.basis and shortage not in self._failures:
             self._failures.add(shortage)
@@ -187,7 +188,9 @@ class RoundLog(LoggedFindings):
 
 def _select_stored(rounds: Sequence[Round]) -> Sequence[Round]:
     """Return the rounds that a state keeps. A long run keeps its ends, and those that show its findings."""
-    sizes = [ENTRIES_PER_ROUND + len(round.participants) + _count_lasting_entries(round) for round in rounds]
+    # With sampling, the findings on members that took no part can outnumber the participants.
+    entries = (max(len(round.participants), len(round.suspects or ()) + len(round.unusual)) for round in rounds)
+    sizes = [ENTRIES_PER_ROUND + count for count in entries]
     if sum(sizes) <= MAX_STORED_ENTRIES:
         return rounds
     newest_first = range(len(rounds) - 1, -1, -1)
@@ -201,11 +204,6 @@ def _select_stored(rounds: Sequence[Round]) -> Sequence[Round]:
     eventful = [i for i in newest_first if rounds[i].is_idle or any(getattr(rounds[i], kind) for kind in FINDINGS)]
     by_priority = dict.fromkeys([*recent, 0, *earliest.values(), *eventful, *newest_first])
     return [rounds[index] for index in sorted(_take_within(by_priority, sizes, MAX_STORED_ENTRIES))]
-
-
-def _count_lasting_entries(round: Round) -> int:
-    """Return the findings on members that took no part. With sampling, they can outnumber the participants."""
-    return max(len(round.suspects or ()) + len(round.unusual) - len(round.participants), 0)
 
 
 def _take_within(indices: Iterable[int], sizes: Sequence[int], room: int) -> list[int]:

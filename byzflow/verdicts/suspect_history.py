@@ -7,6 +7,7 @@ A verdict computes this from its rounds. A server updates it in each round and s
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
+from typing import Any
 
 import msgspec
 
@@ -160,9 +161,5 @@ class SuspectHistory(msgspec.Struct):
 
 def find_common_clean_round(suspects: Iterable[Suspect]) -> int | None:
     """Return the last round before any of these suspects began to stand out; None if that is not known."""
-    numbers = []
-    for suspect in suspects:
-        if suspect.clean_round is None:
-            return None
-        numbers.append(suspect.clean_round)
-    return min(numbers, default=None)
+    numbers: list[Any] = [suspect.clean_round for suspect in suspects]
+    return None if None in numbers else min(numbers, default=None)

@@ -233,9 +233,7 @@ def _describe_worse_model(metrics: Mapping[str, float], classes: int, usual_erro
 
 def _is_falling_slowly(losses: Sequence[float]) -> bool:
     """Return whether the loss fell in each of its evaluations, but by less than MAX_SLOW_DECLINE in all."""
-    if len(losses) <= 2:
-        return False
-    is_falling = all(later < loss for loss, later in pairwise(losses))
+    is_falling = len(losses) > 2 and all(later < loss for loss, later in pairwise(losses))
     return is_falling and losses[-1] > (1 - MAX_SLOW_DECLINE) * losses[0]
 
 

@@ -159,7 +159,7 @@ class Verdict:
     def lines(self) -> list[str]:
         """Return ten lines at most. Findings without room share a line, which has their names."""
         lines, entries, ending = split_verdict(self)
-        groups = _group_by_kind(entries)
+        groups = [group for kind in KINDS if (group := [entry for entry in entries if entry.kind == kind])]
         num_opening = len(lines)
         room = MAX_LINES - num_opening - len(ending)
         for index, group in enumerate(groups):
@@ -184,7 +184,7 @@ class Verdict:
         if self.unit == "step" or self.participants is None or "simulated" in self.training:
             return False
         names = {finding.participant for finding in self.findings if finding.kind in (SUSPECT, *UNDECIDED)}
-        names -= {entry.participant for entry in self.entries if entry.has_cause(SIZE) or entry.has_cause(PAUSE)}
+        names -= {entry.participant for entry in self.entries if SIZE in entry.causes or PAUSE in entry.causes}
         return 2 * len(names) > self.participants >= MIN_SHARING_PARTICIPANTS
 
     def _format_opening(self) -> list[str]:
@@ -228,7 +228,7 @@ class Verdict:
         if self.rarely_compared:
             count = self.rarely_compared
             limits.append(f"{count:,} took part in fewer than {MIN_COMPARED_ROUNDS} rounds, too few to be suspect.")
-        if any(entry.kind in UNDECIDED and not entry.has_cause(FILTER) for entry in self.entries):
+        if any(entry.kind in UNDECIDED and FILTER not in entry.causes for entry in self.entries):
             limits.append(WEAK_EVIDENCE)
         return limits if self.unit == "step" else [*limits, BLIND_SPOTS]
 
@@ -246,11 +246,7 @@ class Verdict:
         return SharedTable.from_parts(parts, size)
 
 
-def _reduce_table(table: SharedTable) -> tuple[Any, ...]:
-    return Verdict._unpickle_table, table.get_parts()
-
-
-copyreg.pickle(SharedTable, _reduce_table)
+copyreg.pickle(SharedTable, lambda table: (Verdict._unpickle_table, table.get_parts()))
 
 
 def split_verdict(verdict: Verdict) -> tuple[list[str], Sequence[Entry], list[str]]:
@@ -262,11 +258,6 @@ def split_verdict(verdict: Verdict) -> tuple[list[str], Sequence[Entry], list[st
     if verdict.advice:
         ending.insert(0, verdict.advice)
     return verdict._format_opening(), entries, ending
-
-
-def _group_by_kind(entries: Sequence[Entry]) -> list[list[Entry]]:
-    groups = ([entry for entry in entries if entry.kind == kind] for kind in KINDS)
-    return [group for group in groups if group]
 
 
 def _format_entries(entries: Sequence[Entry], max_lines: int) -> list[str]:
@@ -283,11 +274,11 @@ def _format_entries(entries: Sequence[Entry], max_lines: int) -> list[str]:
 def _choose_advice(findings: Sequence[Finding], entries: Sequence[Entry], last: Round) -> str:
     """Return the next step for the gravest finding."""
     explained = costs.find_large_sites(last) & last.find_large_norms() if last.examples else set()
-    if paused := {entry.participant for entry in entries if entry.has_cause(PAUSE)}:
+    if paused := {entry.participant for entry in entries if PAUSE in entry.causes}:
         explained |= paused  # their zeros also move the aggregator's weights
         explained |= {entry.participant for entry in entries if entry.kind == LOW_SHARE and not entry.reason}
     kinds = {item.kind for item in findings if item.kind not in UNDECIDED or item.participant not in explained}
-    kinds |= {cause for cause in (FILTER, PAUSE) if any(entry.has_cause(cause) for entry in entries)}
+    kinds |= {cause for cause in (FILTER, PAUSE) if any(cause in entry.causes for entry in entries)}
     return next((f"Next: {step}." for kind, step in NEXT_STEPS.items() if kind in kinds), "")
 
 
@@ -363,19 +354,19 @@ def _may_train_own_models(verdict: Verdict, last: Round) -> bool:
     if verdict.suspects or "simulated" in verdict.training or is_loaded_by_byzflow:
         return False
     names = {finding.participant for finding in verdict.findings if finding.kind in UNDECIDED}
-    names -= {entry.participant for entry in verdict.entries if entry.has_cause(PAUSE)}
+    names -= {entry.participant for entry in verdict.entries if PAUSE in entry.causes}
     return len(names) > 1
 
 
 def _find_wrong_loss(rounds: Sequence[Round]) -> int:
     """Return the last round in which `server_loss` failed its test, or 0."""
-    return max((round.number for round in rounds if round.loss_doubt == protection.WRONG), default=0)
+    return max((round.number for round in rounds if round.basis.get("doubt") == protection.WRONG), default=0)
 
 
 def withdraw_accusations(rounds: Sequence[Round]) -> list[Round]:
     """Return the rounds without the findings of a loss that was doubted later, nor the weights of a wrong one."""
     wrong_loss = _find_wrong_loss(rounds)
-    last_doubt = max((round.number for round in rounds if round.loss_doubt), default=0)
+    last_doubt = max((round.number for round in rounds if round.basis.get("doubt")), default=0)
     sources: dict[str, str] = {}
 
     def select_credible(reasons: Mapping[str, str]) -> dict[str, str]:

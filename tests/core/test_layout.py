@@ -43,7 +43,7 @@ READERS = {
     *("byzflow.verdicts.conversion", "byzflow.verdicts.verdict", "byzflow.checkpoints.run_folder"),
     *("byzflow.checkpoints.rewind", "byzflow.federation.runtime.run_saver", "byzflow.federation.runtime.saved_run"),
     *("byzflow.config.data", "byzflow.config.build", "byzflow.config.resume", "byzflow.config.stored_split"),
-    *("byzflow.experiments.store", "byzflow.cli.report", "byzflow.cli.sweep", "byzflow.cli.rewind"),
+    *("byzflow.experiments.store", "byzflow.cli.report", "byzflow.cli.sweep", "byzflow.cli.rollback"),
     *("byzflow_flower.robust.stored.checkpoint", "byzflow_flower.robust.stored.pickles", "byzflow_flower.robust.run"),
     *("byzflow_flower.gossip.client", "byzflow_lightning.reducer.robust_reducer", "byzflow_lightning.gossip.run"),
     *("byzflow_flower.robust.strategy", "byzflow_lightning.virtual_workers.callback"),

@@ -12,6 +12,7 @@ from byzflow.aggregation.state import FORMAT, ByNode, encode_state, hash_tensors
 from byzflow.checkpoints import rewind
 from byzflow.checkpoints.run_folder import RunFolder
 from byzflow.errors import CheckpointError, NewerFormat
+from byzflow.verdicts.suspect_history import SuspectHistory
 
 
 def nest_mappings(depth):
@@ -113,19 +114,19 @@ def test_a_run_is_rewound_only_into_a_new_or_empty_folder(tmp_path):
     checkpoint = save_private_run(tmp_path / "run", 1)
     for taken in (checkpoint, checkpoint.parent):
         with pytest.raises(CheckpointError, match="exists already"):
-            rewind.rewind_run(checkpoint, 0, taken)
+            rewind.rewind_run(checkpoint, 0, taken, SuspectHistory())
     (tmp_path / "empty").mkdir()
-    rewind.rewind_run(checkpoint, 0, tmp_path / "empty")
+    rewind.rewind_run(checkpoint, 0, tmp_path / "empty", SuspectHistory())
     assert load_state(tmp_path / "empty" / checkpoint.name)["discarded_rounds"] == 1
 
 
 def test_a_private_run_is_not_rewound_from_a_copy_that_has_spent_less(tmp_path):
     checkpoint = save_private_run(tmp_path / "run", 1)
     save_private_run(tmp_path / "another run", 2, model=1)
-    rewind.rewind_run(checkpoint, 0, tmp_path / "copy")
+    rewind.rewind_run(checkpoint, 0, tmp_path / "copy", SuspectHistory())
     save_state(tmp_path / "copy" / checkpoint.name, {"rounds": 1, "discarded_rounds": 1})
     with pytest.raises(CheckpointError, match="copy continues this run"):
-        rewind.rewind_run(checkpoint, 0, tmp_path / "second copy")
+        rewind.rewind_run(checkpoint, 0, tmp_path / "second copy", SuspectHistory())
 
 
 def note_time(time):

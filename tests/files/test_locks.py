@@ -55,8 +55,8 @@ def test_a_round_holds_the_lock_only_while_it_runs(tmp_path):
 def test_the_lock_stays_held_until_the_last_of_overlapping_calls_ends(tmp_path):
     lock, other = RunLock(tmp_path / "run", print), RunLock(tmp_path / "run", print)
     with ExitStack() as second_call:
-        with lock.hold():
-            second_call.enter_context(lock.hold())
+        with lock:
+            second_call.enter_context(lock)
         with pytest.raises(FederationError, match="in use"):
             other.acquire()
     with other:

@@ -17,6 +17,7 @@ from safetensors.numpy import load_file, save_file
 import byzflow
 from byzflow.checkpoints.rewind import rewind_run
 from byzflow.learning import load_model
+from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow_flower import Robust
 from byzflow_flower.audit import trail
 from tests.flower.federation import (
@@ -97,7 +98,7 @@ def test_another_model_of_that_name_is_kept(tmp_path):
 
 def test_a_rewound_folder_has_the_model_of_its_round(tmp_path):
     run_strategy(Robust(FedAvg(), checkpoint=tmp_path / "run", keep_checkpoints=True), make_grid(3), 2)
-    rewind_run(tmp_path / "run" / "flower.safetensors", 1, tmp_path / "back")
+    rewind_run(tmp_path / "run" / "flower.safetensors", 1, tmp_path / "back", SuspectHistory())
     assert_holds_only(tmp_path / "back" / MODEL_FILE, run_strategy(Robust(FedAvg()), make_grid(3), 1).arrays)
 
 

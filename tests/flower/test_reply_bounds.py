@@ -16,8 +16,7 @@ from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.robust.nodes.participants import Participants
 from byzflow_flower.robust.replies import parts
 from byzflow_flower.robust.replies.differences import ReplyReader
-from byzflow_flower.robust.replies.server_model import ServerModel
-from byzflow_flower.robust.replies.update_loss import choose_array_f
+from byzflow_flower.robust.replies.server_model import ServerModel, choose_array_f
 from byzflow_flower.robust.replies.validation import Reply, ReplyValidator
 from byzflow_flower.robust.results.handover import Handover, StepFailed
 from byzflow_flower.robust.results.scores import Scores

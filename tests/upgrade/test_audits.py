@@ -33,8 +33,9 @@ def reload_without(instance, *names):
 def test_a_loss_that_version_0_7_warned_of_is_wrong(name):
     file = RunFile(FOLDER / "0.7.0" / "meanings" / "stored_validation" / name)
     file.read_all()
-    assert [round.loss_doubt for round in file.rounds] == ["wrong" if round.validation else "" for round in file.rounds]
-    assert any(round.loss_doubt for round in file.rounds)
+    doubts = [round.basis.get("doubt", "") for round in file.rounds]
+    assert doubts == ["wrong" if round.validation else "" for round in file.rounds]
+    assert any(doubts)
 
 
 def test_a_wrong_loss_in_a_round_without_a_basis_accuses_nobody():

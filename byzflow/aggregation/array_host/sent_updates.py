@@ -357,7 +357,9 @@ def describe_form(update: Any) -> list[Any]:
     kind = "list" if isinstance(update, list | tuple) else "mapping"
     if isinstance(update, Tensor | np.ndarray):
         kind = SINGLE
-    return [kind, [[*_describe_type(item), list(item[1].shape)] for item in _read_update(update).items()]]
+    arrays = _read_update(update)
+    devices = {name: str(array.device) for name, array in arrays.items() if isinstance(array, Tensor)}
+    return [kind, [[name, str(x.dtype), devices.get(name, ""), list(x.shape)] for name, x in arrays.items()]]
 
 
 def make_zeros_of_form(kind: str, forms: Sequence[Any]) -> Any:
@@ -525,11 +527,6 @@ def _describe_difference(actual: str, expected: str) -> str:
     if shape != expected_shape:
         return f"{name!r} has the shape {tuple(shape)}, not {tuple(expected_shape)}"
     return f"{name!r} holds {kind}, not {expected_kind}"
-
-
-def _describe_type(item: tuple[str, Leaf]) -> tuple[Any, ...]:
-    name, array = item
-    return name, str(array.dtype), str(array.device) if isinstance(array, Tensor) else ""
 
 
 def _convert_array(array: Leaf, model: Leaf) -> Leaf:

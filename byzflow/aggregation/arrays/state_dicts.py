@@ -197,7 +197,6 @@ def _aggregate_integers(values: Sequence[Leaf], name: Any) -> Leaf:
 
 
 def restore_containers(template: Any, arrays: Mapping[Any, Leaf]) -> Any:
-
     def restore_value(name: Any, old: Any) -> Any:
         new = arrays[name]
         if type(old) in ARRAY_TYPES or isinstance(old, Tensor | np.ndarray):

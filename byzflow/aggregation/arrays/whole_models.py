@@ -12,18 +12,17 @@ from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.engine.row_audit import measure_distances
 from byzflow.errors import RowsError
+from byzflow.gram import Floats
 from byzflow.layout import Span, create_on_cpu
 from byzflow.operators import Operator
 from byzflow.registry.auto import names_auto
 from byzflow.registry.spec import parse
 from byzflow.rows import Rows, Shifted, Streamed
 
-Floats = NDArray[np.float64]
 MAX_RELATIVE_DISTANCE = 0.5  # an input is clipped to twice the usual norm, so up to here the limit gets tighter
 SAMPLE_COORDINATES = 2048
 

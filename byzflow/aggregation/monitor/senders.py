@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cached_property
 from logging import WARNING
 from typing import Any, NamedTuple
 
@@ -71,9 +70,8 @@ class Monitor:
     _senders: Sequence[Any] = ()  # of the last round
     _step: tuple[int, Basis] = (-1, Basis())  # the index of the last round with a result, and the facts of its step
 
-    @cached_property
-    def _warnings(self) -> UpdateWarnings:
-        return UpdateWarnings()
+    def __init__(self) -> None:
+        self._warnings = UpdateWarnings()
 
     def observe_round(
         self,

@@ -21,12 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.aggregation.monitor import changes, opposition
-from byzflow.aggregation.monitor.changes import (
-    EXTREME_STRENGTH,
-    MIN_SHARE_OF_FIRST_LOSS,
-    MIN_UNUSUAL_RATIO,
-    add_to_mean,
-)
+from byzflow.aggregation.monitor.changes import EXTREME_STRENGTH, MIN_UNUSUAL_RATIO, add_to_mean
 from byzflow.aggregation.monitor.comparison import TINY, Comparison, Floats, compare_updates
 from byzflow.engine.declared_state import Exclusion, LossReport, read_evidence
 from byzflow.rows import MAX_MAGNITUDE
@@ -244,7 +239,7 @@ def judge_updates(
             usual_loss = max(median_loss, first_loss)  # the others may reach 0
             update.has_extreme_loss = EXTREME_LOSS_RATIO * usual_loss < loss < math.inf
             ratio = _compare_claim(loss, median_loss)
-            if loss > MIN_SHARE_OF_FIRST_LOSS * first_loss:
+            if loss > changes.MIN_SHARE_OF_FIRST_LOSS * first_loss:
                 update.loss = ratio
             changes.track_loss(state, loss, ratio, first_loss)
     _mark_size_effects(states, updates, sample, peak_norm)
@@ -449,7 +444,7 @@ def _mark_high_losses(
         if updates[row].may_differ_in_prevalence:
             state["other prevalence"] = True
         is_explained = state.get("other prevalence", False) and loss < MIN_LOSS_RISE * lowest
-        updates[row].has_high_loss = loss > max(limit, MIN_SHARE_OF_FIRST_LOSS * first) and not is_explained
+        updates[row].has_high_loss = loss > max(limit, changes.MIN_SHARE_OF_FIRST_LOSS * first) and not is_explained
 
 
 def _is_charge(exclusion: Evidence | None) -> bool:
@@ -587,10 +582,8 @@ def _describe_unusual(state: Mapping[str, Any], update: _Update, exclusion: Evid
         return PREVALENCE, DISAGREES
     if state["loss"] > MIN_UNUSUAL_RATIO and not update.has_signed_loss:
         ratio = _choose_shown_ratio(state["loss"], update.loss)
-        return (
-            Source.OTHER,
-            f"it reports {ratio:,g} times the median loss, as with wrong labels, other units or harder data",
-        )
+        causes = "wrong labels, other units or harder data"
+        return Source.OTHER, f"it reports {ratio:,g} times the median loss, as with {causes}"
     if state["score"] > MIN_UNUSUAL_SCORE:
         source = get_source(state)
         cause = ", as with non-IID data or wrong labels" if source in (Source.PROGRESS, Source.AGREEMENT) else ""

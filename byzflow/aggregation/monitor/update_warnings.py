@@ -79,7 +79,8 @@ class UpdateWarnings(StoredPart):
             return []
         self._rounds += 1
         warnings = {}
-        if self._rounds <= MIN_COMPARED_ROUNDS and _are_zero(updates):  # later, the model may have converged
+        is_early = self._rounds <= MIN_COMPARED_ROUNDS  # later, the model may have converged
+        if is_early and not updates.sample.any() and not ArrayPasses(updates.view_rows()).norms.peaks.any():
             warnings["unchanged"] = UNCHANGED
         if self._rounds % ROUNDS_BETWEEN_CHECKS == 1 and "concentrated" not in self._has_warned:
             warnings["concentrated"] = describe_concentration(operator, updates.senders, updates.view_rows)
@@ -102,10 +103,6 @@ def count_identical(sample: NDArray[Any]) -> int:
         return 0
     magnitudes = np.unique(np.abs(np.frombuffer(data, sample.dtype)))
     return count if np.count_nonzero(magnitudes) > 1 else 0
-
-
-def _are_zero(updates: Observation) -> bool:
-    return not updates.sample.any() and not ArrayPasses(updates.view_rows()).norms.peaks.any()
 
 
 def _is_sparse(sample: NDArray[Any]) -> bool:

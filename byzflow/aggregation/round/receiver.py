@@ -165,7 +165,6 @@ class Receiver(StoredPart):
         self.needs_audit = True
         self._own_state: dict[str, Any] | None = None
         self._parts: list[Part] = []  # this round's calls, until `sums` has them
-        self._senders: Sequence[Any] = ()
         self._max_faulty = 0  # of all members, if the aggregator judges this round as a sample of them
 
     @classmethod
@@ -182,6 +181,9 @@ class Receiver(StoredPart):
             raise ArgumentError(f"contributions must be True or False, got {self.contributions!r:.80}")
         if self.sums is not None:
             self.sums.check_aggregator(self.operator)
+
+    def use_pool(self, pool: Any) -> None:
+        self.pool = pool
 
     def choose_f(self, asked: int, members: int, rounds: int, min_f: int = 0) -> None:
         """Choose the aggregator of a round that asks so many of the members. A fifth is at least `min_f`.
@@ -211,14 +213,13 @@ class Receiver(StoredPart):
         self.raised_f = 0
         statistics = RunningStatistics(self.view, updates)
         self._parts = []
-        self._senders = updates.senders
         try:
             result = self._aggregate(updates, statistics, facts.server_loss)
         except (NotEnoughSenders, RowsError) as error:
             return None, self.skip_round(updates, facts, error)
         divisors = self._undo_overshoot(result, updates.origin)
         if self.sums is not None:
-            for name in self.sums.book_round(self._parts, updates.start, result.value, divisors, self.operator):
+            for name in self.sums.book_round(self._parts, updates, result.value, divisors, self.operator):
                 self.log.log_once("no room", WARNING, f"contributions omit {name!r}, for which they have no room", name)
         _record_rejections(updates, result.rejected)
         accepted = [row for row in range(len(updates.senders)) if row not in result.rejected]
@@ -323,7 +324,7 @@ class Receiver(StoredPart):
                 error.args = (str(error).replace(SERVER_LOSS, self.host.loss_option),)
             raise
         if self.sums is not None:
-            self._parts.append((rows, result, [self._senders[index] for index in indices or range(rows.n)]))
+            self._parts.append((rows, result, indices or range(rows.n)))
         return result
 
     def _undo_overshoot(self, result: Aggregation, origin: Arrays) -> dict[Any, float]:

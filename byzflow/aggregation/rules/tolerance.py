@@ -41,7 +41,6 @@ class Tolerance:
 
     Without f, the aggregator "auto" tolerates any minority if the server has validation data, and otherwise a fifth.
     Any other aggregator that needs f tolerates a fifth. With `has_noise` for privacy, no round raises f.
-    `has_validators` stands for the data of a few clients: with the largest f, they would suppress all unlike them.
     """
 
     aggregator: str | Operator = AUTO
@@ -50,7 +49,7 @@ class Tolerance:
     per_layer: bool = False
     policy: Policy = field(default=NAMED, init=False)
     has_validation: bool = False
-    has_validators: bool = False
+    has_validators: bool = False  # as in `Group`
     has_noise: bool = False
 
     def __post_init__(self) -> None:

@@ -69,12 +69,19 @@ def check_options(
         raise ArgumentError(f"server_update must be a function that trains a model, got {type(server_update).__name__}")
 
 
-def check_strategy_metrics(strategy_metrics: Any) -> None:
+def check_outputs(strategy_metrics: Any, audit: bool, audit_paths: Any, keep_checkpoints: Any, checkpoint: Any) -> None:
+    """Do the same for the options of metrics and files."""
     if strategy_metrics not in (None, "own", "median"):
         raise SpecError(
             f'strategy_metrics must be "median", "own" or None, got {strategy_metrics!r}: it sets only what '
             'aggregate_train reads, so pass "median" or remove it'
         )
+    if not audit and any(path is not None for path in audit_paths):
+        raise SpecError("audit_file and tensorboard_dir need the audit: remove them, or remove audit=False")
+    if not isinstance(keep_checkpoints, bool):
+        raise ArgumentError(f"keep_checkpoints must be True or False, got {keep_checkpoints!r:.80}")
+    if keep_checkpoints and checkpoint is None:
+        raise SpecError('keep_checkpoints needs the folder of the run: pass checkpoint="run-1"')
 
 
 def parse_node_ids(name: str, nodes: object) -> tuple[int, ...]:
@@ -85,24 +92,11 @@ def parse_node_ids(name: str, nodes: object) -> tuple[int, ...]:
     return tuple(sorted(set(map(int, ids))))
 
 
-def check_audit_options(audit: bool, audit_file: object, tensorboard_dir: object) -> None:
-    writes_audit = audit_file is not None or tensorboard_dir is not None
-    if writes_audit and not audit:
-        raise SpecError("audit_file and tensorboard_dir need the audit: remove them, or remove audit=False")
-
-
 def warn_of_hidden_names(strategy: object, reserved: Iterable[str]) -> None:
     hidden = [name for name in reserved if hasattr(strategy, name)]
     if hidden:
         names = " and ".join(hidden)
         logger.warning("Robust has its own %s: reach those of your strategy as .strategy.%s", names, hidden[0])
-
-
-def check_kept_checkpoints(keep_checkpoints: object, checkpoint: object) -> None:
-    if not isinstance(keep_checkpoints, bool):
-        raise ArgumentError(f"keep_checkpoints must be True or False, got {keep_checkpoints!r:.80}")
-    if keep_checkpoints and checkpoint is None:
-        raise SpecError('keep_checkpoints needs the folder of the run: pass checkpoint="run-1"')
 
 
 def parse_differences(differences: object, is_plain_mean: bool, has_noise: bool) -> tuple[str, ...] | None:

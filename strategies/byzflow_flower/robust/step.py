@@ -29,7 +29,7 @@ from byzflow.common.text.name_lists import join_names
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ByzflowError, FederationError, RowsError
 from byzflow.registry.auto import skip_filters
-from byzflow.verdicts.hosts import FLOWER, RoundHost
+from byzflow.verdicts.hosts import FLOWER
 from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_flower.arrays.buffers import CLIPPED_MEAN, add_changes, compute_median_buffers
 from byzflow_flower.arrays.npy import BadArray
@@ -42,8 +42,7 @@ from byzflow_flower.robust.nodes.round_settings import RoundSettings
 from byzflow_flower.robust.replies.differences import ReplyReader
 from byzflow_flower.robust.replies.observation import observe_replies, read_loss
 from byzflow_flower.robust.replies.parts import SERVER, aggregate_parts
-from byzflow_flower.robust.replies.server_model import ServerModel
-from byzflow_flower.robust.replies.update_loss import UpdateLoss, choose_array_f
+from byzflow_flower.robust.replies.server_model import ServerModel, UpdateLoss, choose_array_f
 from byzflow_flower.robust.replies.validation import NO_REPLY, Reply, find_common_checksums, keeps_client_vectors
 from byzflow_flower.robust.wrapped.privacy import ServerNoise
 
@@ -71,13 +70,14 @@ class StepResult:
     restore_common: Restore = lambda name, array: None
 
 
-def format_line(participants: Participants, line: str) -> str:
+def build_receiver(rule: RoundSettings, nodes: Participants, server_loss: object, **options: Any) -> Receiver:
+    """The clients of a `ClientLoss` take no pool, so the log does not advise one."""
+    host = replace(FLOWER, faster_validation=(MAX_VALIDATED,)) if isinstance(server_loss, Validators) else FLOWER
+    return Receiver.from_rule(rule, host=host, format_line=partial(_format_line, nodes), **options)
+
+
+def _format_line(participants: Participants, line: str) -> str:
     return f"aggregate_train: {insert_names(line, participants.names)}"
-
-
-def choose_host(server_loss: object) -> RoundHost:
-    """The clients of a `ClientLoss` take no pool."""
-    return replace(FLOWER, faster_validation=(MAX_VALIDATED,)) if isinstance(server_loss, Validators) else FLOWER
 
 
 @dataclass
@@ -332,10 +332,7 @@ def check_state_shapes(operator: byzflow.Operator, state: Mapping[str, Any], sen
             continue
         entries = list(value.values()) if isinstance(value, memory.ByNode) else [value]
         for entry in entries:
-            if not isinstance(entry, Mapping):
-                continue
-            differing = (key for key, array in entry.items() if np.shape(array) != shapes.get(key))
-            wrong = next(differing, "")
-            if wrong:
+            arrays = entry if isinstance(entry, Mapping) else {}
+            if wrong := next((key for key, array in arrays.items() if np.shape(array) != shapes.get(key)), ""):
                 problem = f"the {name} that load_state read belongs to another model (array {wrong!r} differs)"
                 raise FederationError(f"{problem}: start with the model that it was saved with, or load no state")

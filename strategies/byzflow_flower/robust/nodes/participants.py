@@ -38,9 +38,8 @@ class Participants(StoredPart):
         "asked": "asked",
     }
     departed: tuple[int, ...] = ()
-    """The nodes that were connected in the round before, and no longer are."""
     joined: tuple[int, ...] = ()
-    """The nodes that were not connected in the round before."""
+    """These two are as in `RoundAudit`."""
     saved: frozenset[int] = frozenset()
     """The nodes that were connected in the last round before a resume."""
     configured: frozenset[str] = frozenset()

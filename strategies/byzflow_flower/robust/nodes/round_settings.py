@@ -48,11 +48,8 @@ class RoundSettings(Tolerance):
             super().__post_init__()
             self.build_operator(self.first_f)
             return
-        if (
-            isinstance(self.fraction, bool)
-            or not isinstance(self.fraction, int | float)
-            or not 0 <= self.fraction < 0.5
-        ):
+        fraction = self.fraction
+        if isinstance(fraction, bool) or not isinstance(fraction, int | float) or not 0 <= fraction < 0.5:
             raise SpecError(f"fraction must be a number >= 0 and < 0.5, got {self.fraction!r}")
         super().__post_init__()
         for f in (1, 2) if self.fraction else (0,):  # an aggregator that sets its own f fails for one of the two

@@ -122,7 +122,7 @@ class NodeSizes(StoredPart):
                 "`flwr supernode list` shows the ids"
             )
         self._sizes = {int(node): size for node, size in sizes.items()}
-        check_sizes(self._key_by_name(), operator, f)
+        check_sizes(self._sizes, operator, f)
         self._smallest = min(self._sizes.values())
         self._started = False
         self._undeclared: set[int] = set()
@@ -142,7 +142,7 @@ class NodeSizes(StoredPart):
             if unknown and (not is_resumed or 2 * len(unknown) > len(connected)):
                 raise FederationError(f"sizes lacks the connected nodes {node_ids}: declare a size for each node id")
             sample = sampled if sampled < len(self._sizes) else None  # declared nodes may connect later
-            protection, needs_trust = assess_protection(self._key_by_name(), f, sample)
+            protection, needs_trust = assess_protection(self._sizes, f, sample)
             logger.log(WARNING if needs_trust else INFO, "%s", protection)
         if unknown:
             logger.warning("sizes lacks the new nodes %s, so each gets the smallest size, %g", node_ids, self._smallest)
@@ -157,6 +157,3 @@ class NodeSizes(StoredPart):
         sizes = [self._sizes.get(node, self._smallest) for node in (*replied, *silent)]
         departed = sorted((size for node, size in self._sizes.items() if node not in connected), reverse=True)
         return [*sizes, *departed, *[self._smallest] * n][:n]
-
-    def _key_by_name(self) -> dict[str, float]:
-        return {str(node): size for node, size in self._sizes.items()}

@@ -49,7 +49,7 @@ def protect_claims(claims: Sequence[Claims], f: int) -> ProtectedClaims:
         value = _find_agreed_value(reported, form, f)
         if form is str and _has_distinct_labels(reported, len(claims), f):
             protected.labels.append(name)
-            values = [_get_label(client, name) for client in claims]
+            values = [client[name] if _is_label(client.get(name)) else NO_LABEL for client in claims]
         elif value is None:
             protected.withheld.append(name)
             continue
@@ -132,19 +132,9 @@ def _find_agreed_value(reported: Sequence[Any], form: Hashable, f: int) -> Any:
 
 def _find_most_common(reported: Sequence[Any]) -> tuple[Any, int]:
     """Return the most common value, and how many clients report it."""
-    keys = [_make_typed_key(value) for value in reported]
+    keys = [tuple((type(item), item) for item in _as_list(value)) for value in reported]  # 1, 1.0 and True differ
     ((key, votes),) = Counter(keys).most_common(1)
     return reported[keys.index(key)], votes
-
-
-def _make_typed_key(value: Any) -> Hashable:
-    """Return a key under which 1, 1.0 and True differ."""
-    return tuple((type(item), item) for item in _as_list(value))
-
-
-def _get_label(claims: Claims, name: Any) -> Any:
-    label = claims.get(name)
-    return label if _is_label(label) else NO_LABEL
 
 
 def _is_label(value: object) -> bool:
@@ -178,13 +168,9 @@ def _compute_finite_median(numbers: NDArray[np.float64]) -> NDArray[np.float64]:
     return median
 
 
-def _has_only_integers(value: Any) -> bool:
-    return all(isinstance(item, int) for item in _as_list(value))
-
-
 def _cast_like(reported: Sequence[Any], numbers: NDArray[np.float64]) -> Any:
     """Return numbers as a list or a single one, and as integers if most of the reported values are."""
-    integers = sum(map(_has_only_integers, reported))
+    integers = sum(all(isinstance(item, int) for item in _as_list(value)) for value in reported)
     values = numbers.tolist()
     if 2 * integers > len(reported) and np.isfinite(numbers).all():
         values = [round(value) for value in values]

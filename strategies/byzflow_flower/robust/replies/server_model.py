@@ -1,22 +1,25 @@
-"""The server's model through a round: as it is sent, as the wrapped strategy gets it, and as it is sent next."""
+"""The server's model through a round: as it is sent, as the loss and the strategy get it, and as it is sent next."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 from logging import getLogger
 from typing import Any, ClassVar
 
 import numpy as np
-from flwr.app import ArrayRecord, Message
+from flwr.app import Array, ArrayRecord, Message
 from numpy.typing import NDArray
 
+from byzflow import Operator
 from byzflow.aggregation.arrays.common_numbers import Restore
+from byzflow.aggregation.validation.server_loss import Loss
 from byzflow.common.attributes import StoredPart
 from byzflow.common.text.name_lists import join_names
-from byzflow_flower.arrays.npy import encode_array
+from byzflow.engine.array_passes import Addresses, ModelLoss
+from byzflow_flower.arrays.npy import allocate_array, encode_array
 from byzflow_flower.arrays.records import copy_arrays
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, list_infinite_arrays
 from byzflow_flower.arrays.ties import Ties
@@ -94,11 +97,8 @@ class ServerModel(StoredPart):
             return
         left_out = {name for name in self.record if name not in sent_back and len(replies) - senders[name] > f}
         self.ties.check_unreturned_arrays(self.record, left_out, sent_back)
-        untouched = [
-            name
-            for name in self.sent.arrays
-            if name in self.record and not senders[name] and name not in self.ties.leaders
-        ]
+        unsent = [name for name in self.sent.arrays if name in self.record and not senders[name]]
+        untouched = [name for name in unsent if name not in self.ties.leaders]
         if untouched and not self._has_matched:
             logger.warning(
                 "aggregate_train: no client sends back %s, so the server keeps its values; trained= names the expected "
@@ -135,3 +135,47 @@ class ServerModel(StoredPart):
         """Return the model that is sent out next, with the dtypes sent, new buffers and all untrained arrays."""
         restored = self.sent.restore_dtypes_and_buffers(arrays, self.buffers)
         return copy_arrays(self.ties.copy_to_tied_names(add_frozen_arrays(restored, self.sent.arrays, self.record)))
+
+
+def choose_array_f(operator: Operator, f: int, num_replies: int) -> int:
+    """Return how many clients must not decide a buffer or a tie: f, and any minority for a rule that needs no f."""
+    return max(f, (num_replies - 1) // 2) if operator.needs_server_loss else f
+
+
+class UpdateLoss(ModelLoss):
+    """A function from an update to the loss of the whole next model, with its buffers, ties and frozen arrays.
+
+    The next model is that of FedAvg: the wrapped strategy has a state, and cannot try a step.
+    """
+
+    def __init__(self, server_loss: Loss, model: ServerModel, buffers: Arrays) -> None:
+        self._server_loss = server_loss
+        self._model = model
+        self._buffers = buffers
+        self._written: dict[str, Array] = {}
+
+    def __call__(self, update: Arrays) -> Any:
+        self._written.clear()
+        return self._evaluate(self._model.sent.build_arrays(update, self._buffers))
+
+    def evaluate_written(self, names: Sequence[str], write: Callable[[Addresses, Addresses], None]) -> Any:
+        sent = self._model.sent
+        starts = [np.asarray(sent.arrays[name], sent.arrays[name].dtype.newbyteorder("="), order="C") for name in names]
+        addresses = []
+        for name, start in zip(names, starts, strict=True):
+            # Freed one at a time, the last candidate's memory is reused, unless the user's function has kept it.
+            # Freed as a whole, it would return to the system, whose new pages cost more than the sum.
+            self._written.pop(name, None)
+            self._written[name], address = allocate_array(start)
+            addresses.append(address)
+        write([start.ctypes.data for start in starts], addresses)
+        trained = sent.build_arrays({}, self._buffers)
+        for name in names:
+            trained[name] = self._written[name]
+        return self._evaluate(trained)
+
+    def _evaluate(self, trained: Mapping[str, Array]) -> Any:
+        model = self._model
+        whole = add_frozen_arrays(trained, model.sent.record, model.record)
+        kept = {name: array for name, array in whole.items() if name in model.record}
+        return self._server_loss(copy_arrays(model.ties.copy_to_tied_names(kept)))

@@ -105,7 +105,7 @@ class ReplyValidator:
         majority, others = _select_majority_part(replies)
         is_stateful = any(type(stage).remember is not byzflow.Operator.remember for stage in operator.parts)
         # A remembered vector has one set of arrays. Directions of small parts say little, so f clients make none.
-        if is_stateful or (0 < len(others) <= f and _may_need_same_arrays(operator)):
+        if is_stateful or (0 < len(others) <= f and (operator.vector_names or keeps_client_vectors(operator))):
             return majority, rejected + others
         return replies, rejected
 
@@ -160,11 +160,6 @@ def _parse_replies(
     rejected += [Rejection(node, NO_REPLY, malformed=False) for node in unanswered.elements()]
     replies.sort(key=lambda reply: reply.node_id)  # peers can choose the order of arrival, so it must not matter
     return replies, sorted(rejected, key=lambda rejection: rejection.node_id)
-
-
-def _may_need_same_arrays(operator: byzflow.Operator) -> bool:
-    """Return whether the aggregator gets a vector, or keeps one for each client, that may have the model's layout."""
-    return bool(operator.vector_names) or keeps_client_vectors(operator)
 
 
 def keeps_client_vectors(operator: byzflow.Operator) -> bool:

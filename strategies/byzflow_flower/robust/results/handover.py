@@ -33,14 +33,9 @@ class StepFailed(FederationError):
 
 
 class Handover:
-    """The replies for the wrapped strategy's `aggregate_train`.
+    """The replies for the wrapped strategy's `aggregate_train`, made from the accepted ones.
 
-    Parameters
-    ----------
-    replies : the accepted ones.
-    scores : those of the replies.
-    f : malicious clients to withstand.
-    is_protected : whether all clients get the same values: see `protect_claims`. Otherwise each keeps its own.
+    With `is_protected`, all clients get the same values: see `protect_claims`. Otherwise each keeps its own.
     """
 
     def __init__(self, replies: Sequence[Reply], scores: Scores, f: int, is_protected: bool) -> None:
@@ -48,7 +43,8 @@ class Handover:
         self._weighted_by = scores.weighted_by
         self._f = f
         self._is_protected = is_protected
-        self._arrays_name, self._metrics_name = _find_usual_record_names(replies)
+        record_names = [(reply.arrays_name, reply.metrics_name) for reply in replies]
+        self._arrays_name, self._metrics_name = mode(record_names or [("arrays", "metrics")])
         claims = [_flatten_values(reply.message.content, reply.metrics_name) for reply in replies]
         self._protected = protect_claims(claims, f)
         self._replies = replies
@@ -191,13 +187,6 @@ def _copy_message(message: Message, content: RecordDict) -> Message:
     duplicate = copy.copy(message)
     duplicate.content = content
     return duplicate
-
-
-def _find_usual_record_names(replies: Sequence[Reply]) -> tuple[str, str]:
-    """Return the names that most replies give their record of arrays and that of metrics."""
-    if not replies:
-        return "arrays", "metrics"
-    return mode((reply.arrays_name, reply.metrics_name) for reply in replies)
 
 
 def _format_names(keys: Sequence[Any]) -> str:

@@ -21,8 +21,7 @@ from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_flower.arrays.buffers import compute_mean_buffers, compute_median_buffers
 from byzflow_flower.arrays.sent_model import Arrays
 from byzflow_flower.robust.nodes.participants import Participants
-from byzflow_flower.robust.replies.server_model import ServerModel
-from byzflow_flower.robust.replies.update_loss import choose_array_f
+from byzflow_flower.robust.replies.server_model import ServerModel, choose_array_f
 from byzflow_flower.robust.replies.validation import Reply
 from byzflow_flower.robust.results.handover import Handover, StepFailed, call_evaluation
 from byzflow_flower.robust.results.scores import Scores
@@ -113,10 +112,8 @@ class InnerStrategy:
                 "of super().aggregate_evaluate steer the training",
                 step,
             )
-        if not self._own_train:
-            other = wrapping.find_unknown_aggregate_method(self.strategy)
-            if other:
-                logger.info("%s", _describe_unknown_step(other))
+        if not self._own_train and (other := wrapping.find_unknown_aggregate_method(self.strategy)):
+            logger.info("%s", _describe_unknown_step(other))
 
     def warn_of_own_loop(self) -> None:
         """Warn once that the strategy's `start` does not leave the rounds to Flower's loop."""

@@ -17,8 +17,7 @@ from byzflow.aggregation.rules.tolerance import Tolerance
 from byzflow_flower.arrays.records import select_records
 from byzflow_flower.robust.nodes.participants import Participants
 from byzflow_flower.robust.replies.claims import Claims, as_float, list_numeric_claims
-from byzflow_flower.robust.replies.identities import omit_identities
-from byzflow_flower.robust.replies.observation import read_scores
+from byzflow_flower.robust.replies.observation import omit_identities, read_scores
 from byzflow_flower.robust.replies.validation import Reply
 
 ROBUST_PREFIX = "robust-"
@@ -67,9 +66,8 @@ class Scores:
         examples = [min(reply.examples, max_examples or math.inf) for reply in replies]
         weights = cap_counts(examples, f, [sizes.get(reply.node_id, 0.0) for reply in replies])
         for name, clients, numbers in self._list_common_metrics(claims):
-            self.trimmed[name] = _match_form(
-                compute_clipped_mean(numbers, weights[clients], f), claims[clients[0]][name]
-            )
+            mean = compute_clipped_mean(numbers, weights[clients], f)
+            self.trimmed[name] = _match_form(mean, claims[clients[0]][name])
             if rows := np.flatnonzero(np.isnan(numbers).any(1)).tolist():
                 self.non_finite[name] = [replies[clients[row]].node_id for row in rows]
 

@@ -282,7 +282,7 @@ class ResumableRun(Strategy):
         if self._attacking_grid is not None and (attack_state := self._attacking_grid._get_attack_state()):
             state["attack"] = attack_state
         if self._trail.suspect_history is not None:
-            state |= self._run.make_checkpoint_notes()
+            state |= self._run.make_checkpoint_notes(self._trail.suspect_history)
         state |= self._settings.store()
         if self._noise is None:
             with self._save_failure.catch(CheckpointError):

@@ -21,6 +21,7 @@ from byzflow_flower.robust.nodes.sizes import SIZES_BY_NAME, NodeSizes
 from byzflow_flower.robust.options import DEFAULT_BUFFERS
 from byzflow_flower.robust.replies.server_model import ServerModel
 from byzflow_flower.robust.run import RobustRun, build_run
+from byzflow_flower.robust.step import build_receiver
 from byzflow_flower.robust.waits.grace import Grace
 from byzflow_flower.robust.wrapped.privacy import ServerNoise
 from byzflow_flower.upgrade import upgrade_arguments
@@ -120,16 +121,19 @@ def _get_parts(run: RobustRun) -> dict[str, Any]:
 def _build_run(stored: Plain) -> RobustRun:
     """Turn plain arguments back into objects. The constructor of `Robust` would also log, and open files."""
     arguments = {key: value for key, value in stored.items() if key in BUILD_ARGUMENTS}
-    arguments["rule"] = RoundSettings(**stored["rule"])
+    rule = arguments["rule"] = RoundSettings(**stored["rule"])
     if stored["noise"] is not None:
         arguments["noise"] = ServerNoise(stored["noise"])
     if stored["grace"] is not None:
         arguments["grace"] = Grace(stored["grace"])
     if stored["client_loss"] is not None:
         arguments["server_loss"] = Validators(stored["client_loss"])
+    nodes = Participants(None if stored["sizes"] is None else object.__new__(SIZES[stored["sizes"]]))
+    options = {name: stored.get(name) for name in ("max_validated", "heads", "contributions")}
+    receiver = build_receiver(rule, nodes, arguments["server_loss"], trusted=stored["trusted_nodes"], **options)
     if stored["pool"] is not None:
         from byzflow.actors.loss_pool import unpack_pool
 
-        arguments["pool"] = unpack_pool(stored["pool"], arguments["server_loss"])
-    nodes = Participants(None if stored["sizes"] is None else object.__new__(SIZES[stored["sizes"]]))
-    return build_run(nodes=nodes, model=ServerModel(None), trail=AuditTrail(None, None, None), **arguments)
+        receiver.use_pool(unpack_pool(stored["pool"], arguments["server_loss"]))
+    trail = AuditTrail(None, None, None)
+    return build_run(receiver=receiver, nodes=nodes, model=ServerModel(None), trail=trail, **arguments)

@@ -21,7 +21,8 @@ class RunSettings:
         layers = list(strategies)
         self._texts["strategy"] = ", ".join(type(layer).__name__ for layer in layers)
         for layer in layers:
-            for name in _list_arguments(type(layer)):
+            constructors = [vars(base)["__init__"] for base in type(layer).__mro__[:-1] if "__init__" in vars(base)]
+            for name in (name for constructor in constructors for name in signature(constructor).parameters):
                 if isinstance(value := vars(layer).get(name), int | float | str):
                     self._texts[f"{type(layer).__name__}.{name}"] = _describe_value(value)
         self._config: Mapping[str, Any] | None = None
@@ -45,11 +46,6 @@ class RunSettings:
     def load(self, saved: Mapping[str, Any]) -> None:
         self._stored = {key: str(text) for key, text in saved["settings"].items()}
         self._added_keys = list(saved["added_config_keys"])
-
-
-def _list_arguments(kind: type) -> list[str]:
-    constructors = [vars(base)["__init__"] for base in kind.__mro__[:-1] if "__init__" in vars(base)]
-    return [name for constructor in constructors for name in signature(constructor).parameters]
 
 
 def _describe_value(value: object) -> str:

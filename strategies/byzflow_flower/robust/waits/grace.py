@@ -129,11 +129,8 @@ class Grace:
             stragglers.record_replies(step, arrived)
             replies += arrived
             usable |= {reply.metadata.src_node_id for reply in arrived if is_usable(step.name, reply)}
-            if (
-                quorum_s is None
-                and len(usable) >= self._needed
-                and not self._awaits_validator(stragglers, step, unsent)
-            ):
+            has_quorum = len(usable) >= self._needed
+            if quorum_s is None and has_quorum and not self._awaits_validator(stragglers, step, unsent):
                 quorum_s = time.monotonic() - started
                 end = min(end, quorum_s + self.seconds)
                 unsent = []

@@ -238,7 +238,9 @@ class Stragglers:
                 ids_by_node.setdefault(request.node, []).append(message_id)
         polled = time.monotonic()
         self.downloads.cancel_others(self.requests)
-        pulled = self.downloads.pull_replies(_get_own_pull(self._grid), ids_by_node.values())
+        pull = self._grid.pull_messages
+        unwatched_pull = pull.args[-1] if isinstance(pull, _Interception) else pull
+        pulled = self.downloads.pull_replies(unwatched_pull, ids_by_node.values())
         by_id = {reply.metadata.reply_to_message_id: reply for reply in pulled}
         for message_id, request in list(self.requests.items()):  # in the order of sending
             if message_id in by_id:
@@ -372,9 +374,3 @@ class Stragglers:
         for message_id, request in list(self.requests.items()):
             if request.node in nodes and request.step == step and request.sent < sent:
                 self.requests.pop(message_id, None)
-
-
-def _get_own_pull(grid: Any) -> Any:
-    """Return the grid's `pull_messages` without the watch of a step."""
-    pull = grid.pull_messages
-    return pull.args[-1] if isinstance(pull, _Interception) else pull

@@ -9,14 +9,11 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection
 from logging import getLogger
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from byzflow.errors import FederationError, SpecError
 from byzflow_flower.robust.wrapped.metric_functions import is_from_flower
 from byzflow_flower.robust.wrapped.wrapping import list_nested_strategies
-
-if TYPE_CHECKING:
-    from byzflow.actors.round_pool import RoundPool
 
 logger = getLogger("flwr")  # Flower's own
 POLL_SECONDS = 0.5
@@ -53,7 +50,7 @@ def choose_patience(source: Any) -> float:
     return DEPLOYMENT_SECONDS if is_from_flower(type(source)) else SHORT_SECONDS
 
 
-def check_pool_fits(pool: RoundPool | None, source: Any) -> None:
+def check_pool_fits(pool: Any, source: Any) -> None:
     """Raise SpecError for Ray workers in Flower's simulation. `source` is as in `choose_patience`."""
     if pool is not None and choose_patience(source) == SIMULATION_SECONDS and "ray" in pool.list_schemes():
         raise SpecError('Flower\'s simulation owns all CPUs of Ray, so pool="ray:" gets none: pass pool="process:"')
@@ -68,8 +65,7 @@ def _choose_patience_of_nodes(nodes: Collection[Any], grid: Any) -> float:
 def wait_for_last_node(list_nodes: Callable[[], Collection[Any]], grid: Any = None) -> bool:
     """Wait while nodes connect one after another. Return whether more may connect later, unlike in a simulation."""
     max_connected = -1
-    start = time.monotonic()
-    last_arrival = start
+    start = last_arrival = time.monotonic()
     while True:
         nodes = list_nodes()
         patience = _choose_patience_of_nodes(nodes, grid)
@@ -164,9 +160,6 @@ class Sampling:
             size = self.predict_size(connected)
             return count_needed(size, connected) > size
 
-        def has_waited_before() -> bool:  # one wait for each loss of nodes
-            return before > 0 and lacks_nodes(before)
-
         max_connected = -1
         last_arrival = 0.0
         while self.fraction:  # it never changes: a step with the fraction 0 is skipped, and needs no nodes
@@ -179,7 +172,7 @@ class Sampling:
                 reason = f"{self.setting} is {self.minimum}"
                 if not has_fixed_nodes:
                     patience = MINIMUM_SECONDS
-            elif lacks_nodes(connected) and not has_waited_before():
+            elif lacks_nodes(connected) and not (before and lacks_nodes(before)):  # one wait for each loss of nodes
                 size = self.predict_size(connected)
                 reason = f"a sample has {size} and the aggregator needs {count_needed(size, connected)} for its f"
                 if before:

@@ -12,7 +12,7 @@ import inspect
 import json
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from logging import getLogger
 from typing import Any
@@ -82,13 +82,11 @@ class ServerNoise:
     @contextmanager
     def replace_generator(self) -> Iterator[None]:
         """Let the wrapper add noise from the system's generator, unless the app has its own step for the noise."""
-        if is_flowers := is_from_flower(getattr(self.wrapper, NOISE_STEP, None)):
-            setattr(self.wrapper, NOISE_STEP, self._add_noise)
-        try:
+        with ExitStack() as stack:
+            if is_from_flower(getattr(self.wrapper, NOISE_STEP, None)):
+                setattr(self.wrapper, NOISE_STEP, self._add_noise)
+                stack.callback(delattr, self.wrapper, NOISE_STEP)
             yield
-        finally:
-            if is_flowers:
-                delattr(self.wrapper, NOISE_STEP)
 
     def _add_noise(self, arrays: ArrayRecord) -> ArrayRecord:
         deviation = float(self.wrapper.noise_multiplier * self.wrapper.clipping_norm / self.clients)

@@ -8,7 +8,7 @@ with the dtypes and buffers that are sent out next.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from typing import Any
 
@@ -101,13 +101,11 @@ def skip_inner_reply_checks(strategy: Strategy) -> Iterator[None]:
     """Let a FedAvg inside a wrapper take replies that differ in their metrics, as the outermost one does."""
     inner = [layer for layer in list_nested_strategies(strategy)[1:] if isinstance(layer, FedAvg)]
     checking = [layer for layer in inner if not find_custom_step(layer, [CHECK_REPLIES_STEP], averages=None)]
-    for layer in checking:
-        vars(layer)[CHECK_REPLIES_STEP] = partial(getattr(UncheckedFedAvg, CHECK_REPLIES_STEP), layer)
-    try:
-        yield
-    finally:
+    with ExitStack() as stack:
         for layer in checking:
-            del vars(layer)[CHECK_REPLIES_STEP]
+            vars(layer)[CHECK_REPLIES_STEP] = partial(getattr(UncheckedFedAvg, CHECK_REPLIES_STEP), layer)
+            stack.callback(vars(layer).pop, CHECK_REPLIES_STEP)
+        yield
 
 
 def wrap_with_outer_steps(inner: Strategy, outer: Strategy, prepare_loop: Callable[[StartCall], None]) -> Strategy:
@@ -120,6 +118,25 @@ def wrap_with_outer_steps(inner: Strategy, outer: Strategy, prepare_loop: Callab
     view.outer = outer
     view._prepare_loop = prepare_loop
     return view  # type: ignore[no-any-return]
+
+
+class ForwardedAttributes:
+    """Reads and sets the attributes of `self.strategy` that the wrapper lacks. Set `strategy` last in `__init__`."""
+
+    def __getattr__(self, name: str) -> Any:
+        """Return an attribute of the wrapped strategy, so that an app can use its own attributes and methods."""
+        if name.startswith("__") or "strategy" not in self.__dict__:
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+        return self._get_wrapped_attribute(name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Set an attribute. If only the wrapped strategy has it, set it there."""
+        inner = self.__dict__.get("strategy")
+        is_own = inner is None or name in self.__dict__ or hasattr(type(self), name) or not hasattr(inner, name)
+        object.__setattr__(self if is_own else inner, name, value)
+
+    def _get_wrapped_attribute(self, name: str) -> Any:
+        raise NotImplementedError
 
 
 class _SameModelFedAvg(UncheckedFedAvg):
@@ -190,12 +207,8 @@ def _make_robust_class(cls: type[Strategy]) -> type[Strategy]:
     The new class has no code of its own. It is made here, because a user's class is known no earlier.
     """
     flower_class = next(base for base in cls.__mro__ if is_from_flower(base))
-    bases = (
-        (_FinishingStep, _SameModelFedAvg)
-        if flower_class is FedAvg
-        else (_FinishingStep, flower_class, _SameModelFedAvg)
-    )
-    finishing = type(flower_class.__name__, bases, {})
+    between = () if flower_class is FedAvg else (flower_class,)
+    finishing = type(flower_class.__name__, (_FinishingStep, *between, _SameModelFedAvg), {})
     return finishing if cls is flower_class else type(cls.__name__, (cls, finishing), {})
 
 
