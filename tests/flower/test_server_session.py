@@ -22,7 +22,7 @@ from tests.flower.gross_faults import FAULTS, START, make_reply, protect, train
 
 pytestmark = pytest.mark.medium
 PUBLIC = {"Robust", "RobustServer", "RoundAudit", "Rejection", "Verdict", "ActorPoolConfig"}
-MADE_ON_FIRST_USE = "loss_check", "_warnings", "_kept_reports"
+MADE_ON_FIRST_USE = "loss_check", "_kept_reports"
 TRANSIENT = {
     "rule",
     "stragglers",
@@ -38,6 +38,9 @@ TRANSIENT = {
     "_step",
     "_has_loss",
     "has_opened_checkpoint",
+    "accepted",
+    "_stored",
+    "_num_offered",
 }
 
 

@@ -217,10 +217,10 @@ def collect_metrics_of_checkpointed_run(folder, rounds):
 @pytest.mark.usefixtures("short_history")
 def test_a_checkpoint_does_not_grow_and_resumes_with_all_metrics(tmp_path):
     sizes = []
-    for rounds in (5, 11, 20):
+    for rounds in (20, 26, 35):  # by then, the monitor has all its keys for each client
         resumed = collect_metrics_of_checkpointed_run(tmp_path, rounds)
         sizes.append((tmp_path / "flower.safetensors").stat().st_size)
-    assert resumed == collect_metrics_of_checkpointed_run(None, 20)
+    assert resumed == collect_metrics_of_checkpointed_run(None, 35)
     assert max(sizes) - min(sizes) < 700  # the metrics of one round take 300 bytes
 
 
