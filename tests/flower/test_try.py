@@ -147,7 +147,7 @@ def test_a_loss_that_explodes_leaves_the_other_curves_readable(tmp_path: Path) -
     losses = [(nan, 4.0, 2.0), (nan, 4.0, 3.0), (nan, 1e30, inf), (nan, nan, nan)]
     names = [(attack, aggregator) for attack in plan.attacks for aggregator in plan.aggregators]
     cells = tuple(Cell(*name, values, ()) for name, values in zip(names, losses, strict=True))
-    free, robust, exploded, lost = read_curve_points(save_page(Outcome(plan, cells, 0.0), tmp_path))
+    free, robust, exploded, lost = read_curve_points(save_page(Outcome(plan, cells, 0.0), tmp_path / "try.html"))
     assert free[0] == robust[0]
     assert free[1][1] > robust[1][1] > free[0][1] > exploded[0][1] == exploded[1][1]  # a lower loss is further down
     assert lost == []
@@ -158,7 +158,7 @@ def test_curves_name_their_axis_and_show_auto_above_the_others(tmp_path: Path) -
     cells = tuple(
         Cell("ipm", name, (0.1, end), ()) for name, end in zip(plan.aggregators, (0.2, 0.9, 0.5), strict=True)
     )
-    page = save_page(Outcome(plan, cells, 0.0), tmp_path)
+    page = save_page(Outcome(plan, cells, 0.0), tmp_path / "try.html")
     mean, median, default = read_curve_points(page)  # a later line covers an earlier one
     assert default[1][1] < median[1][1] < mean[1][1]
     assert re.findall(r">([^<>]*) \(recommended\)", page.read_text()) == ["auto"]
@@ -424,7 +424,7 @@ def test_the_template_takes_partitions_in_place_of_node_ids(app_folder: Path, tm
     folder = tmp_path / "new" / "tried-app"
     config = "num-server-rounds=3 validator-partitions='8, 9' trusted-partitions=7 excluded-partitions='6'"
     plan = SimpleNamespace(seed=0, clients=10, f=2, aggregators=("auto",))
-    trial = _run_trial(load_app(folder, config), plan, "covert_push", "auto", str(tmp_path), lambda *_: None)
+    trial, _ = _run_trial(load_app(folder, config), plan, "covert_push", "auto", str(tmp_path), lambda *_: None)
     last = trial.audit[-1]
     assert (last.trusted, last.set_aside, set(last.exclusions)) == ((7,), (6,), {0, 1})
     assert "partitions [8, 9]" in trial.note

@@ -165,12 +165,9 @@ def _parse_header(text: bytes) -> _Header:
     if header is None:
         raise BadArray("has a header that np.save does not write")
     shape = tuple(int(size) for size in header["shape"].decode().split(",") if size.strip())
-    dtype = np.dtype(object) if b"O" in header["descr"] else _parse_dtype(header["descr"])
-    return _Header(dtype, shape, header["fortran"] == b"True")
-
-
-def _parse_dtype(descr: bytes) -> np.dtype[Any]:
+    descr = header["descr"].decode()
     try:
-        return np.dtype(descr.decode())
+        dtype = np.dtype("O" if "O" in descr else descr)
     except (TypeError, ValueError):
-        raise BadArray(f"has the unknown dtype {descr.decode()!r}") from None
+        raise BadArray(f"has the unknown dtype {descr!r}") from None
+    return _Header(dtype, shape, header["fortran"] == b"True")

@@ -13,17 +13,10 @@ from byzflow.errors import ArgumentError, SpecError
 MAX_NAME_CHARS = 60
 
 
-def _maps_ids_to_texts(names: Any) -> bool:
-    if not isinstance(names, Mapping):
-        return False
-    has_ids = all(isinstance(node, Integral) for node in names)
-    has_texts = all(isinstance(name, str) for name in names.values())
-    return has_ids and has_texts
-
-
 def check_names(names: Any) -> dict[int, str]:
     """Return the names by node id. Raises ArgumentError for other types, and SpecError for an unusable name."""
-    if not _maps_ids_to_texts(names):
+    has_ids = isinstance(names, Mapping) and all(isinstance(node, Integral) for node in names)
+    if not has_ids or not all(isinstance(name, str) for name in names.values()):
         raise ArgumentError(f'node_names must map node ids to texts, such as {{4711: "Leeds"}}, got {names!r:.80}')
     used: set[str] = set()
     for name in names.values():

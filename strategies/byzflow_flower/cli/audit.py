@@ -15,11 +15,7 @@ from byzflow.common.text.terminal import quote_argument
 from byzflow.errors import ByzflowError
 
 
-@click.command(
-    name="audit",
-    short_help="Show suspect Flower clients, or faulty ranks.",
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
+@click.command(name="audit", short_help="Show suspect Flower clients, or faulty ranks.")
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--run", "number", metavar="N", type=int, help="Number of the Flower run in the file. Default: the last.")
 @click.option("--plot", metavar="FILE", type=click.Path(path_type=Path), help="Save a picture of a Flower run.")

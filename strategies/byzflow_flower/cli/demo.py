@@ -16,11 +16,7 @@ from byzflow.common.text.terminal import quote_argument
 from byzflow.errors import ByzflowError
 
 
-@click.command(
-    name="demo",
-    short_help="Attack a Flower training, with several aggregators.",
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
+@click.command(name="demo", short_help="Attack a Flower training, with several aggregators.")
 @click.option("--aggregator", "aggregators", metavar="SPEC", multiple=True, help="Run only this aggregator or chain.")
 @click.option("--attack", "attacks", metavar="SPEC", multiple=True, help="Run only this attack, label_flip, or none.")
 @click.option("--f", "f", metavar="N", type=int, default=3, show_default=True, help="Number of malicious clients.")

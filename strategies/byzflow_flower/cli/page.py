@@ -18,13 +18,8 @@ from byzflow_flower.cli.table import write_verdict
 from byzflow_flower.cli.verdict import explain_names, judge_demo
 
 
-def get_page_path(folder: Path, context: click.Context | None) -> Path:
-    """Return the path of the page, which has the name of its command."""
-    return folder / f"{'demo' if context is None else context.command.name}.html"
-
-
-def save_page(outcome: Outcome, folder: Path, context: click.Context | None = None) -> Path:
-    """Save the page in `folder`, and return its path. `context` is that of the command that led to the outcome."""
+def save_page(outcome: Outcome, path: Path, context: click.Context | None = None) -> Path:
+    """Save the page, and return its path. `context` is that of the command that led to the outcome."""
     plan = outcome.plan
     style = Style(percent=plan.is_accuracy)
     cells = {}
@@ -36,7 +31,6 @@ def save_page(outcome: Outcome, folder: Path, context: click.Context | None = No
         cells[cell.aggregator, row] = Cell(Mean(cell.final, None, style=style), {}, {}, 1, 1, curve)
     text = f"{plan.clients} clients, {plan.f} of them Byzantine (attackers), after round {plan.rounds}."
     text = " ".join([text, *write_verdict(outcome), *outcome.notes])
-    path = get_page_path(folder, context)
     table = Table("", plan.aggregators, rows, ("aggregator", "attack"), cells)
     by_attack = {(attack, aggregator): cell for (aggregator, attack), cell in cells.items()}
     title = f"{plan.metric} (%)" if plan.is_accuracy else ""

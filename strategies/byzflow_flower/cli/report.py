@@ -8,7 +8,7 @@ import click
 from byzflow.cli.stdout import print_result
 from byzflow.common.files.output_files import check_kind
 from byzflow.errors import ByzflowError
-from byzflow_flower.cli.page import get_page_path, save_page
+from byzflow_flower.cli.page import save_page
 from byzflow_flower.cli.progress import Progress
 from byzflow_flower.cli.runs import Outcome, Plan
 from byzflow_flower.cli.table import format_json, print_results
@@ -25,10 +25,12 @@ def run_and_report(
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise ByzflowError(f"cannot make the folder {folder}: {error.strerror}") from None
-    check_kind(get_page_path(folder, click.get_current_context()), "a page of byzflow")
+    context = click.get_current_context()
+    page = folder / f"{context.command.name}.html"
+    check_kind(page, "a page of byzflow")
     with Progress(plan) as progress:
         outcome = run_plan(progress)
-    page = save_page(outcome, folder, click.get_current_context())
+    save_page(outcome, page, context)
     if as_json:
         print_result(format_json(outcome, page))
     else:

@@ -120,14 +120,12 @@ class Plan:
             count += len(self.aggregators) + 1
         return count
 
-    def drop_attack(self, attack: str, reason: str) -> Plan:
-        """Return the plan without an attack, and with a note that gives the reason."""
-        attacks = tuple(other for other in self.attacks if other != attack)
-        return replace(self, attacks=attacks, notes=(*self.notes, f"{attack} was skipped. {reason}"))
-
-    def drop_aggregator(self, aggregator: str, reason: str) -> Plan:
-        aggregators = tuple(other for other in self.aggregators if other != aggregator)
-        return replace(self, aggregators=aggregators, notes=(*self.notes, f"{aggregator} was skipped. {reason}"))
+    def drop(self, name: str, reason: str) -> Plan:
+        """Return the plan without an attack or an aggregator, and with a note that gives the reason."""
+        attacks = tuple(other for other in self.attacks if other != name)
+        aggregators = tuple(other for other in self.aggregators if other != name)
+        notes = (*self.notes, f"{name} was skipped. {reason}")
+        return replace(self, attacks=attacks, aggregators=aggregators, notes=notes)
 
     def check(self) -> None:
         """Raise SpecError for settings that cannot run, before the first run."""
@@ -259,33 +257,24 @@ def run_demo(plan: Plan, listener: ProgressListener, workers: ActorPoolConfig | 
     beyond_f_runs = []
     limit_runs = []
     if plan.has_limit:
-        beyond_f_runs = [_make_run_beyond_f(plan, aggregator) for aggregator in plan.aggregators]
-        limit_runs = [_make_limit_run(plan)]
-    with start_runs([*table_runs, *beyond_f_runs, *limit_runs], workers, listener) as wait_for_result:
-        for run in table_runs:
+        for aggregator in plan.aggregators:
+            settings = plan.make_settings(BEYOND_F_ATTACK, aggregator)
+            beyond_f_runs.append(_make_run(replace(settings, malicious=plan.f + 1), plan.clients))
+        settings = plan.make_settings(ADAPTIVE_ATTACK, plan.aggregators[-1])
+        tolerated = count_largest_minority(plan.clients) if settings.f is None else settings.f
+        limit_runs.append(_make_run(replace(settings, malicious=tolerated + 1), plan.clients))
+    runs = [*table_runs, *beyond_f_runs, *limit_runs]
+    with start_runs(runs, workers, listener) as wait_for_result:
+        for run in runs:
             cell = wait_for_result(run)
-            outcome = Outcome.from_cells(plan, (*outcome.cells, cell), started)
-            listener.on_result(outcome, cell)
-        for run in beyond_f_runs:
-            cell = wait_for_result(run)
-            outcome = replace(outcome, beyond_f=(*outcome.beyond_f, cell))
-            listener.on_result(outcome, cell)
-        for run in limit_runs:
-            cell = wait_for_result(run)
-            outcome = replace(outcome, limits=(cell,), seconds=time.perf_counter() - started)
+            if run in table_runs:
+                outcome = Outcome.from_cells(plan, (*outcome.cells, cell), started)
+            elif run in beyond_f_runs:
+                outcome = replace(outcome, beyond_f=(*outcome.beyond_f, cell))
+            else:
+                outcome = replace(outcome, limits=(cell,), seconds=time.perf_counter() - started)
             listener.on_result(outcome, cell)
     return outcome
-
-
-def _make_run_beyond_f(plan: Plan, aggregator: str) -> Run[Cell]:
-    settings = plan.make_settings(BEYOND_F_ATTACK, aggregator)
-    return _make_run(replace(settings, malicious=plan.f + 1), plan.clients)
-
-
-def _make_limit_run(plan: Plan) -> Run[Cell]:
-    settings = plan.make_settings(ADAPTIVE_ATTACK, plan.aggregators[-1])
-    tolerated = count_largest_minority(plan.clients) if settings.f is None else settings.f
-    return _make_run(replace(settings, malicious=tolerated + 1), plan.clients)
 
 
 def _make_run(settings: Settings, clients: int) -> Run[Cell]:

@@ -174,10 +174,9 @@ def format_result(cell: Cell, plan: Plan, attack_free: float | None) -> Text:
     """Return the final result of a run, judged by the result without attack if that is known."""
     if cell.failure:
         return Text(" failed ! ", style=RUINED[0])
-    return _format_accuracy(cell.final, attack_free) if plan.is_accuracy else Text(f"{cell.final:.4g}")
-
-
-def _format_accuracy(value: float, attack_free: float | None) -> Text:
+    value = cell.final
+    if not plan.is_accuracy:
+        return Text(f"{value:.4g}")
     if attack_free is None:
         return Text(f"{100 * value:.1f}")
     style, sign = (

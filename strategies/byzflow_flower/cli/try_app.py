@@ -34,7 +34,6 @@ from byzflow.errors import ByzflowError, SpecError, format_error, suggest_names
 from byzflow.learning.attacks.job_attack import check_app_can_poison
 from byzflow.registry.plugins import AUTO
 from byzflow.registry.spec import parse_attack
-from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.cli.run_pool import RoundCallback, Run, start_runs
 from byzflow_flower.cli.runs import Cell, Outcome, Plan, ProgressListener, silence_flower_log, use_one_thread
 from byzflow_flower.cli.try_loss import NoLoss
@@ -65,15 +64,8 @@ class App:
     server_file: Path
 
 
-@dataclass(frozen=True)
-class _Trial:
-    """The result of one run: each metric by round, and the rest of a `Cell`."""
-
-    curves: Mapping[str, tuple[float, ...]]
-    audit: tuple[RoundAudit, ...] = ()
-    note: str = ""
-    failure: str = ""
-    advice: tuple[str, ...] = ()
+_Trial = tuple[Cell, Mapping[str, tuple[float, ...]]]
+"""The result of one run before a metric is chosen, and each metric by round."""
 
 
 def load_app(folder: Path, run_config: str = "") -> App:
@@ -140,35 +132,24 @@ def _collect_trials(
             if run.aggregator not in plan.aggregators:
                 continue
             try:
-                trial = wait_for_result(run)
+                cell, curves = wait_for_result(run)
             except ByzflowError as error:
                 if attack in plan.optional_attacks:
-                    plan = plan.drop_attack(attack, str(error))
+                    plan = plan.drop(attack, str(error))
                     kept = [cell for cell in outcome.cells if cell.attack != attack]
                     outcome = _build_outcome(plan, str(metric), kept, started)
                     break
                 if run.aggregator not in plan.optional_aggregators:
                     raise
                 if not outcome.cells:
-                    plan = plan.drop_aggregator(run.aggregator, str(error))
+                    plan = plan.drop(run.aggregator, str(error))
                     continue
-                trial = _Trial({}, failure=str(error))
-            if trial.failure:
-                cell = Cell(attack, run.aggregator, (math.nan,), (), trial.failure)
-            else:
-                curves = trial.curves
+                cell = Cell(attack, run.aggregator, (math.nan,), (), str(error))
+            if not cell.failure:
                 metric = _choose_metric(metric, curves)
                 poisons = attack != "none" and parse_attack(attack).poisons
                 success = curves[SUCCESS_METRIC][-1] if poisons and SUCCESS_METRIC in curves else math.nan
-                cell = Cell(
-                    attack,
-                    run.aggregator,
-                    curves[metric],
-                    trial.audit,
-                    success=success,
-                    note=trial.note,
-                    advice=trial.advice,
-                )
+                cell = replace(cell, accuracies=curves[metric], success=success)
             outcome = _build_outcome(plan, str(metric), [*outcome.cells, cell], started)
             listener.on_result(outcome, cell)
     return outcome
@@ -241,7 +222,7 @@ def _measure_trial(
     except ByzflowError as error:
         if attack == "none" or aggregator != PLAIN or isinstance(error, NobodyAttacked):
             raise
-        return _Trial({}, failure=format_error(error.__cause__ or error))
+        return Cell(attack, aggregator, (math.nan,), (), format_error(error.__cause__ or error)), {}
 
 
 def _run_trial(app: App, plan: Plan, attack: str, aggregator: str, scratch: str, on_round: RoundCallback) -> _Trial:
@@ -282,7 +263,7 @@ def _run_trial(app: App, plan: Plan, attack: str, aggregator: str, scratch: str,
             "wants_backdoor(message) of byzflow_flower.mods"
         )
     check_attack_happened(grid)
-    return _Trial(_extract_curves(run.result), run.audit, run.note, advice=run.advice)
+    return Cell(attack, aggregator, (), run.audit, note=run.note, advice=run.advice), _extract_curves(run.result)
 
 
 class _RecordingClientApp(ClientApp):

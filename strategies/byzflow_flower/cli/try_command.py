@@ -16,11 +16,7 @@ GRADIENT_ATTACK = "one_answer"  # needs clients that train a classifier with tor
 ATTACKS = ("none", "sign_flip(scale=4)", "alie(z=1.5, negative=false)", GRADIENT_ATTACK, "covert_push")
 
 
-@click.command(
-    name="try",
-    short_help="Attack your own Flower app, and protect it.",
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
+@click.command(name="try", short_help="Attack your own Flower app, and protect it.")
 @click.argument("app", type=click.Path(path_type=Path), default=Path())
 @click.option("--attack", "attacks", metavar="SPEC", multiple=True, help="Run only this attack, or none.")
 @click.option("--aggregator", "aggregators", metavar="SPEC", multiple=True, help="Run only this aggregator or chain.")

@@ -47,23 +47,12 @@ def choose_loss(
     return None, WITHOUT_VALIDATION if is_auto else ""
 
 
-@dataclass(frozen=True)
-class EvaluationLoss:
-    """A metric of the app's `evaluate_fn`."""
-
-    evaluate_fn: Callable[[int, ArrayRecord], Any]
-    metric: str
-
-    def __call__(self, model: ArrayRecord) -> Any:
-        return self.evaluate_fn(0, model)[self.metric]
-
-
 def find_server_loss(evaluate_fn: Any, model: ArrayRecord) -> tuple[Any, str]:
     """Return the loss that the server reports for the initial model. Raises NoLoss without one."""
     metric = "" if evaluate_fn is None else _find_loss_name(evaluate_fn(0, model.copy()) or {})
     if not metric:
         raise NoLoss("The app evaluates no loss at the server: report one from its evaluate_fn.")
-    return EvaluationLoss(evaluate_fn, metric), AppLoss(VALIDATED, None, evaluate_fn).describe_source()
+    return (lambda arrays: evaluate_fn(0, arrays)[metric]), AppLoss(VALIDATED, None, evaluate_fn).describe_source()
 
 
 def find_reported_loss(strategy: Any, call: StartCall, honest: range) -> tuple[Any, str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import re
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from pathlib import Path
@@ -202,17 +202,10 @@ class TrialRun:
 class _GuardedGrid(LocalGrid):
     check_training: Callable[[], None]
 
-    def push_messages(self, messages: Iterable[Message]) -> list[str]:
-        return super().push_messages(self._check_messages(messages))
-
-    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
-        return super().send_and_receive(self._check_messages(messages), timeout=timeout)
-
-    def _check_messages(self, messages: Iterable[Message]) -> Iterator[Message]:
-        for message in messages:
-            if is_training(message):
-                self.check_training()
-            yield message
+    def _assign_message_id(self, message: Message) -> str:
+        if is_training(message):
+            self.check_training()
+        return super()._assign_message_id(message)
 
 
 def _find_older_loss(server: Server, evaluate_fn: Any) -> tuple[Any, str]:
