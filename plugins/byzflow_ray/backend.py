@@ -21,10 +21,13 @@ from byzflow.actors.backend_api import (
 )
 from byzflow.errors import ActorError, LinkClosed
 from byzflow_ray.cluster import join_cluster
-from byzflow_ray.tasks import MIN_AMOUNT, RayTasks, await_reference, check_resources, get_resource_amounts
+from byzflow_ray.tasks import MIN_AMOUNT, RayTasks, check_resources, get_resource_amounts
 
 RESOURCE_OPTIONS = ("num_cpus", "num_gpus", "memory", "resources")
 OPTIONS = {*RESOURCE_OPTIONS, "max_restarts", "placement_group", "bundle", "address"}
+# This must stay below `start_timeout` of `Supervision`.
+PLACEMENT_TIMEOUT_S = 50.0
+START_TIMEOUT_S = 300.0
 
 
 class RayBackend(LinkBackend):
@@ -75,7 +78,9 @@ class RayBackend(LinkBackend):
 
         options = dict(self.options)
         bundle, group = options.pop("bundle", -1), options.pop("placement_group", None)
-        if group := group or await self._reserve_resources(name):
+        if not group and get_resource_amounts(self.options):
+            group = await self._reserve_group([self.options], f"worker {name!r}")
+        if group:
             from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
             options["scheduling_strategy"] = PlacementGroupSchedulingStrategy(
@@ -88,20 +93,34 @@ class RayBackend(LinkBackend):
             raise ActorError(f"worker {name!r} did not start on Ray within {START_TIMEOUT_S:g} s; see `ray status`")
         return RayLink(self._actor, f"worker {name!r} on Ray")
 
-    async def _reserve_resources(self, name: str) -> Any:
-        """Reserve room on the cluster, and return its placement group; None for a worker that needs none."""
-        if get_resource_amounts(self.options):
-            return await self._reserve_group([self.options], f"worker {name!r}")
-        return None
-
     async def _reserve_group(self, demands: Sequence[Mapping[str, Any]], label: str, strategy: str = "PACK") -> Any:
-        """Return a placement group, which other workers may share until `_release_group`."""
-        self._placement_group = await reserve_bundles(demands, label, strategy)
-        return self._placement_group
+        """Return a placement group with a bundle for each set of options. Others may share it until `_release_group`.
+
+        Only a reservation tells a full cluster from a slow start. Raises ActorError if the cluster stays full.
+        """
+        from ray.util import placement_group, placement_group_table
+
+        bundles = [get_resource_amounts(demand) or {"CPU": MIN_AMOUNT} for demand in demands]  # Ray takes no empty one
+        group = self._placement_group = placement_group(bundles, strategy)
+        try:
+            async with asyncio.timeout(PLACEMENT_TIMEOUT_S):
+                while placement_group_table(group)["state"] != "CREATED":  # its `wait` starts a process
+                    await asyncio.sleep(0.05)
+        except BaseException as error:
+            self._release_group()
+            if not isinstance(error, TimeoutError):
+                raise
+            problem = f"Ray has no room for {label}, which needs {', '.join(map(str, bundles))}"
+            raise ActorError(f"{problem}; `ray status` shows what is free") from None
+        return group
 
     def _release_group(self) -> None:
         if self._placement_group is not None:
-            release_bundles(self._placement_group)
+            import ray
+
+            if ray.is_initialized():  # else the call would start a cluster
+                with suppress(Exception):  # Ray itself may be gone
+                    ray.util.remove_placement_group(self._placement_group)
             self._placement_group = None
 
     def _count_cluster_cpus(self) -> float:
@@ -126,41 +145,6 @@ class RayBackend(LinkBackend):
                 ray.kill(self._actor)
             self._actor = None
         self._release_group()
-
-
-# This must stay below `start_timeout` of `Supervision`.
-PLACEMENT_TIMEOUT_S = 50.0
-START_TIMEOUT_S = 300.0
-
-
-async def reserve_bundles(demands: Sequence[Mapping[str, Any]], label: str, strategy: str = "PACK") -> Any:
-    """Return a placement group with a bundle for each set of a worker's options.
-
-    Only a reservation tells a full cluster from a slow start. Raises ActorError if the cluster stays full.
-    """
-    from ray.util import placement_group, placement_group_table
-
-    bundles = [get_resource_amounts(options) or {"CPU": MIN_AMOUNT} for options in demands]  # Ray takes no empty one
-    group = placement_group(bundles, strategy)
-    try:
-        async with asyncio.timeout(PLACEMENT_TIMEOUT_S):
-            while placement_group_table(group)["state"] != "CREATED":  # its `wait` starts a process
-                await asyncio.sleep(0.05)
-    except BaseException as error:
-        release_bundles(group)
-        if not isinstance(error, TimeoutError):
-            raise
-        needs = ", ".join(map(str, bundles))
-        raise ActorError(f"Ray has no room for {label}, which needs {needs}; `ray status` shows what is free") from None
-    return group
-
-
-def release_bundles(group: Any) -> None:
-    import ray
-
-    if ray.is_initialized():  # else the call would start a cluster
-        with suppress(Exception):  # Ray itself may be gone
-            ray.util.remove_placement_group(group)
 
 
 class Place:
@@ -242,7 +226,7 @@ class RayLink(Link):
     async def _wait_for_call(self, reference: Any) -> Any:
         from ray.exceptions import RayError
 
-        call = asyncio.ensure_future(await_reference(reference))
+        call = asyncio.ensure_future(reference)
         closing = asyncio.ensure_future(self._closed.wait())
         try:
             await asyncio.wait([call, closing], return_when=asyncio.FIRST_COMPLETED)

@@ -66,7 +66,7 @@ class RayTasks:
         task = function.options(**self._resources, max_retries=subtask.max_retries, name=subtask.label)
         reference = task.remote(os.getcwd(), subtask.fn, subtask.args, subtask.kwargs)
         try:
-            return await await_reference(reference)
+            return await reference
         except asyncio.CancelledError:
             with suppress(Exception):  # Ray itself may be gone
                 ray.cancel(reference, force=True)
@@ -100,11 +100,6 @@ def check_resources(options: Mapping[str, Any]) -> None:
         if name in ACCELERATORS and amount > 1 and amount % 1:
             whole = f"{int(amount)} or {int(amount) + 1}"
             raise ActorError(f"above 1, Ray reserves a whole number of {name}, got {amount:g}: ask for {whole}")
-
-
-async def await_reference(reference: Any) -> Any:
-    """Await a reference of Ray, as a coroutine that can become a task."""
-    return await reference
 
 
 def _at_home(folder: str, fn: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
