@@ -94,7 +94,9 @@ class BoundedMean(Mixing):
 
 def measure_products(gram: Gram) -> tuple[Floats, Floats]:
     """Return the inner products of the rows in a new array, and their squared norms: above 0, inf if not finite."""
-    products = _compute_products(gram)
+    inner = gram.inner.numpy()  # `gram.products` would raise for rows with NaN or Inf
+    half = inner[..., : gram.n, -1:] - inner[..., -1:, -1:] / 2
+    products = inner[..., : gram.n, : gram.n] - (half + half.swapaxes(-1, -2))
     squares = np.maximum(products.diagonal(0, -2, -1), TINY)
     if gram.infinite is not None:
         squares[gram.infinite.numpy()] = np.inf
@@ -121,13 +123,6 @@ def limit_groups(
     oppositions = _measure_oppositions(products, groups)
     factors *= _compute_limit_factors(oppositions, max_opposition * math.sqrt(f)) ** power
     return np.minimum(factors / np.sort(factors)[..., 2 * f, None], 1.0)
-
-
-def _compute_products(gram: Gram) -> Floats:
-    """Return the inner products of the rows as a new array, (..., n, n). Rows with NaN or Inf do not raise."""
-    inner = gram.inner.numpy()
-    half = inner[..., : gram.n, -1:] - inner[..., -1:, -1:] / 2
-    return inner[..., : gram.n, : gram.n] - (half + half.swapaxes(-1, -2))
 
 
 def _scale_rows(products: Floats, factors: Floats) -> None:

@@ -19,9 +19,10 @@ from byzflow.gram import Floats, Gram, dot, matvec
 from byzflow.layout import Flat
 from byzflow.operators import RowsOperator, param
 from byzflow.passes import compute_inner_products, fork_global_rngs, materialize_rows
-from byzflow.rows import AnyRows, Mixed
+from byzflow.rows import AnyRows
 from byzflow_aggregators.caf import CAF
 from byzflow_preaggregators.arc import ARC
+from byzflow_preaggregators.direction_filter import mix_rows
 
 ServerLoss = Callable[[Any], Any]
 LossCall = Callable[[ServerLoss], Any]
@@ -118,7 +119,7 @@ class _RobustStep:
 
 def _find_robust_step(rows: AnyRows, factors: Floats) -> _RobustStep | None:
     """Return the result of `arc | caf` along which most clipped rows go farthest; None if all results are near 0."""
-    gram = Gram(compute_inner_products(_mix_rows(rows, np.diag(factors)), [])[0], rows.n)
+    gram = Gram(compute_inner_products(mix_rows(rows, np.diag(factors)), [])[0], rows.n)
     products, middle = gram.products.numpy(), (rows.n - 1) // 2
     steps = []
     for f in sorted({math.ceil(middle * quarters / 4) for quarters in range(5)}):
@@ -275,11 +276,4 @@ def _read_row(rows: AnyRows, row: int, factor: float = 1.0) -> Flat:
 
 
 def _combine_rows(rows: AnyRows, weights: Floats) -> Flat:
-    return materialize_rows(_mix_rows(rows, weights[None]))[0]
-
-
-def _mix_rows(rows: AnyRows, weights: Floats) -> Mixed:
-    """Return weights @ rows. It reads only the stored rows that have a weight in it, also behind a pre-aggregator."""
-    if isinstance(rows, Mixed) and rows.parts:
-        return Mixed(rows.parts, weights @ rows.lines)
-    return Mixed([rows], weights)
+    return materialize_rows(mix_rows(rows, weights[None]))[0]

@@ -1,5 +1,7 @@
 """The attacks that come with byzflow. Functions for attacks on data are in `poisoned_data`."""
 
+# ruff: noqa: F401
+
 from byzflow.hookspecs import hookimpl
 from byzflow.operators import Attack
 from byzflow_attacks.adaptive_backdoor import AdaptiveBackdoor
@@ -35,13 +37,6 @@ from byzflow_attacks.wrappers import Mixture, Sampled, Switching
 
 @hookimpl
 def byzflow_attacks() -> list[type[Attack]]:
-    constants = [Inf, NaN, Zero, Huge]
-    fixed = [SignFlip, Reverse, ZeroSum, IPM, ALIE, MinMax, MinSum, Mimic, MimicAdaptive, ROP, AntiCGE, PoisonedFL]
-    broken = [Gaussian, PartialDrop, BitFlip]
-    tailored = [OptALIE, OptIPM, OptMixture, FangKrum, FangTrimmedMean, DynOpt, HiddenVulnerability, HideInNoise]
-    gossip = [Dissensus, Isolation, Spectral, SparseALIE, SparseIPM]
-    backdoors = [ModelReplacement, Backdoor, Neurotoxin, AdaptiveBackdoor]
-    concentrated = [OneAnswer, SmallArrays, CovertPush]
-    undoing = [UndoProgress, UndoSite, ShapeSearch]
-    wrappers = [Mixture, Switching, Sampled]
-    return [*constants, *fixed, *broken, *concentrated, *tailored, *undoing, *gossip, *backdoors, *wrappers]
+    """Return the attacks that this module imports."""
+    classes = (value for value in globals().values() if isinstance(value, type))
+    return [cls for cls in classes if issubclass(cls, Attack) and cls is not Attack]

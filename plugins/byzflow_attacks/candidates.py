@@ -244,6 +244,12 @@ class Candidates:
         has_weight = (mixing[:, : self.n] != 0).any(0)
         return int(has_weight[self.rows.n :].sum()) == min(self.f, int(has_weight.sum()))
 
+    def search_both_ways(self, start: Tensor, slope: Tensor, limit: float, evaluations: int) -> Tensor:
+        """Search the most harmful weights `start + u slope`, |u| <= limit."""
+        unit = self.compute_unit_step(slope)
+        u = search_maximum(lambda u: self.measure_damages(start + u * slope), -limit, limit, unit, evaluations)
+        return start + u * slope
+
     def search_strongest_step(self, start: Tensor, slope: Tensor, limit: float) -> Tensor:
         """Search the weights of `start + u slope`, 0 <= u <= limit units.
 
@@ -313,10 +319,7 @@ class Candidates:
     def _measure_rows(self, poisoned: AnyRows) -> float:
         """Return the damage of these whole rows. An attacker that lacks the server's loss guesses it."""
         guess = {"server_loss": self._compute_distance_to_mean} if self.aggregator.needs_server_loss else {}
-        return self._measure_result(self.aggregator(poisoned, **{**guess, **self.state}))
-
-    def _measure_result(self, result: Any) -> float:
-        """Return the damage of the aggregator's result on whole rows."""
+        result = self.aggregator(poisoned, **{**guess, **self.state})
         if self.direction is None:
             return self._compute_distance_to_mean(result, self.target)
         inner, _ = passes.compute_inner_products(self.rows.vector("result", result), [self._whole_direction])

@@ -15,17 +15,16 @@ from byzflow.rows import AnyRows
 
 @dataclass(frozen=True)
 class Constant(Attack, RowsOperator):
-    """Base class of attacks that send one number in every coordinate."""
+    """Base class of attacks that send one number, `value`, in every coordinate."""
 
-    def get_fill_value(self) -> float:
-        raise NotImplementedError
+    value = 0.0
 
     @create_on_cpu
     def produce(self, rows: AnyRows) -> list[Flat]:
         """Return one vector for all attackers."""
         answers = rows.layout.empty(min(1, self.f))
         for leaf in (leaf for answer in answers for leaf in answer):
-            leaf.copy_(torch.tensor(self.get_fill_value(), dtype=torch.float64))  # Inf if the dtype is too narrow
+            leaf.copy_(torch.tensor(self.value, dtype=torch.float64))  # Inf if the dtype is too narrow
         return answers
 
 
@@ -34,9 +33,7 @@ class Inf(Constant):
     """Send infinity in every coordinate."""
 
     name: ClassVar[str] = "inf"
-
-    def get_fill_value(self) -> float:
-        return math.inf
+    value = math.inf
 
 
 @dataclass(frozen=True)
@@ -44,9 +41,7 @@ class NaN(Constant):
     """Send NaN in every coordinate."""
 
     name: ClassVar[str] = "nan"
-
-    def get_fill_value(self) -> float:
-        return math.nan
+    value = math.nan
 
 
 @dataclass(frozen=True)
@@ -55,9 +50,6 @@ class Zero(Constant):
 
     name: ClassVar[str] = "zero"
 
-    def get_fill_value(self) -> float:
-        return 0.0
-
 
 @dataclass(frozen=True)
 class Huge(Constant):
@@ -65,6 +57,3 @@ class Huge(Constant):
 
     name: ClassVar[str] = "huge"
     value: float = param("value of each coordinate", 1e30)
-
-    def get_fill_value(self) -> float:
-        return self.value

@@ -38,11 +38,7 @@ class Isolation(PerReceiverAttack, Mixing):
 
     name: ClassVar[str] = "isolation"
     measures: ClassVar[Literal["distances", "norms", "nothing"]] = "nothing"
-
-    @property
-    def strength(self) -> float:
-        """1: as far as the honest neighbours pull, to the other side."""
-        return 1.0
+    epsilon = 1.0  # as far as the honest neighbours pull, to the other side
 
     def weights(self, gram: Gram, *, weights: Tensor | None = None) -> Tensor:
         """Return the weights of the honest rows, (h,): 1 for the receiver's, minus the pull of the others on it."""
@@ -51,7 +47,7 @@ class Isolation(PerReceiverAttack, Mixing):
         attacker_weight = 1 - float(pull.sum())
         pull[0] -= pull.sum()
         receiver = gram.unit(0)[: gram.n]
-        return receiver - self.strength / attacker_weight * pull if attacker_weight > 1e-9 else receiver
+        return receiver - self.epsilon / attacker_weight * pull if attacker_weight > 1e-9 else receiver
 
 
 @dataclass(frozen=True)
@@ -66,7 +62,3 @@ class Dissensus(Isolation):
     name: ClassVar[str] = "dissensus"
     paper: ClassVar[str] = "https://arxiv.org/abs/2202.01545"
     epsilon: float = param("strength of the attack; 1 cancels the pull of the honest neighbours", 1.5, gt=0)
-
-    @property
-    def strength(self) -> float:
-        return self.epsilon

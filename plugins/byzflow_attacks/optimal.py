@@ -38,12 +38,8 @@ class OptALIE(SearchingAttack):
 
     def search_worst_vector(self, candidates: Candidates) -> Tensor:
         """Search mean - z std."""
-        mean, slope = candidates.mean, -candidates.build_vector_weights(0)
-        unit = candidates.compute_unit_step(slope)
-        z = search_maximum(
-            lambda z: candidates.measure_damages(mean + z * slope), -self.limit, self.limit, unit, self.evaluations
-        )
-        return mean + z * slope
+        slope = -candidates.build_vector_weights(0)
+        return candidates.search_both_ways(candidates.mean, slope, self.limit, self.evaluations)
 
 
 @dataclass(frozen=True)

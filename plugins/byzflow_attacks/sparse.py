@@ -9,7 +9,7 @@ from torch import Tensor
 
 from byzflow.operators import param
 from byzflow.rows import AnyRows, Rows
-from byzflow_attacks.candidates import Candidates, SearchingAttack, search_maximum
+from byzflow_attacks.candidates import Candidates, SearchingAttack
 from byzflow_attacks.directions import StandardDeviation, compute_column_vector
 from byzflow_attacks.dissensus import PerReceiverAttack
 
@@ -36,11 +36,7 @@ class SparseIPM(PerReceiverAttack, SearchingAttack):
     def search_worst_vector(self, candidates: Candidates) -> Tensor:
         """Search for the factor u that makes x_i - u slope the worst vector for the aggregator."""
         receiver, slope = candidates.gram.unit(0)[: candidates.num_points], -self.get_direction_weights(candidates)
-        unit = candidates.compute_unit_step(slope)
-        u = search_maximum(
-            lambda u: candidates.measure_damages(receiver + u * slope), -self.limit, self.limit, unit, self.evaluations
-        )
-        return receiver + u * slope
+        return candidates.search_both_ways(receiver, slope, self.limit, self.evaluations)
 
 
 @dataclass(frozen=True)

@@ -35,9 +35,6 @@ class UndoingAttack(SearchingAttack, CourseAttack):
         """Return the weights (h,) of the update to undo."""
         raise NotImplementedError
 
-    def compute_extra_vectors(self, rows: AnyRows) -> list[Rows]:
-        return [self._compute_course(rows, None, None)]
-
     @create_on_cpu
     def remember(self, step: Step) -> Mapping[str, Any]:
         """Return the course for the next round."""

@@ -1,6 +1,8 @@
 """Aggregators for gossip, which move a node's own model towards those of its neighbours.
 MoNNA is in byzflow_aggregators, because it needs no mixing weights."""
 
+# ruff: noqa: F401
+
 from byzflow.hookspecs import hookimpl
 from byzflow.operators import Operator
 from byzflow_gossip.adaptive_gossip import AdaptiveGossip
@@ -20,18 +22,6 @@ from byzflow_gossip.ubar import UBAR
 
 @hookimpl
 def byzflow_aggregators() -> list[type[Operator]]:
-    return [
-        Gossip,
-        ClippedGossip,
-        CSPlus,
-        GTS,
-        RTC,
-        IOS,
-        Balance,
-        SketchGuard,
-        UBAR,
-        Bridge,
-        ClampedGossip,
-        ScreenedGossip,
-        AdaptiveGossip,
-    ]
+    """Return the operators that this module imports."""
+    classes = (value for value in globals().values() if isinstance(value, type))
+    return [cls for cls in classes if issubclass(cls, Operator) and cls is not Operator]

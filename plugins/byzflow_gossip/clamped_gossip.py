@@ -12,7 +12,7 @@ from torch import Tensor
 from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError, SpecError
 from byzflow.gram import Floats, Gram
-from byzflow.operators import ClampedSum, faults, param
+from byzflow.operators import ClampedSum, Operator, faults, param
 from byzflow_aggregators.bounded_mean import MAX_NORM_RATIO, TINY, compute_usual_norm, measure_products
 from byzflow_aggregators.clamped_mean import ClampedRule
 
@@ -24,7 +24,33 @@ OPPOSITION_SCALE = (
 
 
 @dataclass(frozen=True)
-class ClampedGossip(ClampedRule):
+class ModelMixing(Operator):
+    """The parameters and the bound that clamped_gossip shares with the rules of "auto" at a peer."""
+
+    vectors: ClassVar[tuple[str, ...]] = ("round_start",)
+    permutation_equivariant: ClassVar[bool] = False
+    starts_from_own: ClassVar[bool] = True
+
+    f: int = faults("number of neighbours that may be Byzantine")
+    reference_index: int = param("index of the node's own model", 0, ge=0, kw_only=True)
+
+    @property
+    def min_senders(self) -> int:
+        """2f + 1, and reference_index + 1."""
+        return max(2 * self.f + 1, self.reference_index + 1)
+
+    def bounds(self, n: int, f: int, d: int | None) -> Bounds:
+        return Bounds(note="mixing never increases the largest honest model norm; consensus is not proven")
+
+    def without(self, rejected: tuple[int, ...], n: int) -> Self:
+        """Return the aggregator with the index of the own row among the rows left."""
+        if self.reference_index in rejected:
+            raise SpecError(f"{self}: the own model holds NaN or Inf")
+        return self.starting_from(self.reference_index - sum(row < self.reference_index for row in rejected))
+
+
+@dataclass(frozen=True)
+class ClampedGossip(ModelMixing, ClampedRule):
     """Mix all models after clipping norms and coordinates, and down-weighting outliers. Needs n >= 2f + 1.
 
     Unlike ios, it does not discard a neighbour in every round, so it loses little accuracy on non-IID data. The method
@@ -47,28 +73,9 @@ class ClampedGossip(ClampedRule):
     """
 
     name: ClassVar[str] = "clamped_gossip"
-    vectors: ClassVar[tuple[str, ...]] = ("round_start",)
-    permutation_equivariant: ClassVar[bool] = False
-    starts_from_own: ClassVar[bool] = True
     stackable: ClassVar[bool] = True
     fading_norm_ratio: ClassVar[float] = MAX_NORM_RATIO
     opposition_power: ClassVar[int] = 3
-    f: int = faults("number of neighbours that may be Byzantine")
-    reference_index: int = param("index of the node's own model", 0, ge=0, kw_only=True)
-
-    @property
-    def min_senders(self) -> int:
-        """2f + 1, and reference_index + 1."""
-        return max(2 * self.f + 1, self.reference_index + 1)
-
-    def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        return Bounds(note="mixing never increases the largest honest model norm; consensus is not proven")
-
-    def without(self, rejected: tuple[int, ...], n: int) -> Self:
-        """Return the aggregator with the index of the own row among the rows left."""
-        if self.reference_index in rejected:
-            raise SpecError(f"{self}: the own model holds NaN or Inf")
-        return self.starting_from(self.reference_index - sum(row < self.reference_index for row in rejected))
 
     def weights(self, gram: Gram, powers: Floats, *, weights: Tensor | None = None) -> ClampedSum:
         """Return the sum of the models minus `round_start`. Its weights sum to 1."""

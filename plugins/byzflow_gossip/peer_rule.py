@@ -4,20 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar
 
 import numpy as np
 
-from byzflow.bounds import Bounds
-from byzflow.operators import StateReport, Traits, faults, param
+from byzflow.operators import StateReport, Traits
 from byzflow.passes import ClippedSum, ScreenedMixing
 from byzflow_aggregators.auto.steps.directions import COLUMNS
 from byzflow_aggregators.auto.steps.notation import resize_table
-from byzflow_gossip.clamped_gossip import ClampedGossip
+from byzflow_gossip.clamped_gossip import ModelMixing
 from byzflow_gossip.steps.directions import compare_directions, exclude_opposed
 from byzflow_gossip.steps.drift import DRIFT_SCORE, PeerDriftState, damp_neighbours, list_moving_sizes
 from byzflow_gossip.steps.gross_faults import leave_out_gross_faults
-from byzflow_gossip.steps.peers import Peers, clip_models, make_weighting, weigh_models
+from byzflow_gossip.steps.peers import Peers, clip_models, weigh_models
 
 
 def mix_models(
@@ -45,29 +44,8 @@ def mix_models(
 
 
 @dataclass(frozen=True)
-class PeerRule(PeerDriftState, ScreenedMixing):
-    vectors: ClassVar[tuple[str, ...]] = ("round_start",)
+class PeerRule(PeerDriftState, ModelMixing, ScreenedMixing):
     per_row: ClassVar[tuple[str, ...]] = ("bridges",)
-    permutation_equivariant: ClassVar[bool] = False
-    starts_from_own: ClassVar[bool] = True
-    f: int = faults("number of neighbours that may be Byzantine")
-    reference_index: int = param("index of the node's own model", 0, ge=0, kw_only=True)
-
-    @property
-    def _weighting(self) -> ClampedGossip:
-        return make_weighting(self.f, self.reference_index)
-
-    @property
-    def min_senders(self) -> int:
-        """2f + 1, and reference_index + 1."""
-        return self._weighting.min_senders
-
-    def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        return self._weighting.bounds(n, f, d)
-
-    def without(self, rejected: tuple[int, ...], n: int) -> Self:
-        """Return the aggregator with the index of the own row among the rows left."""
-        return self.starting_from(self._weighting.without(rejected, n).reference_index)
 
     def declare_traits(self) -> Traits:
         return Traits(stacked_state=("drift_origin", "frozen_arrays"))

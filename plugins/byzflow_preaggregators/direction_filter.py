@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from byzflow.errors import ExtraError, RowsError, SpecError
-from byzflow.gram import Gram
+from byzflow.gram import Floats, Gram
 from byzflow.layout import Layout, Span
 from byzflow.operators import Measures, PreAggregator, Step, param
 from byzflow.passes import PerRow, materialize_rows
@@ -94,9 +94,9 @@ class DirectionFilter(PreAggregator):
         norms = gram.squared_norms.sqrt()
         compared = ((norms > 0) & norms.isfinite()).nonzero().flatten().tolist()  # a zero row has no direction
         median_norm = float(norms[compared].median()) if compared else 1.0
-        clipping = torch.diag(compute_clip_factors(norms, median_norm))
+        clipping = torch.diag(compute_clip_factors(norms, median_norm)).numpy()
         new_states = [
-            self._update_state(states[row], _combine_rows(gram.rows, clipping[row, None]), median_norm, matrices)
+            self._update_state(states[row], mix_rows(gram.rows, clipping[row, None]), median_norm, matrices)
             for row in compared
         ]
         scores = torch.zeros(gram.n, dtype=torch.float32)
@@ -151,10 +151,10 @@ class DirectionFilter(PreAggregator):
             yield (start // group, values.view(-1, matrix.outputs).T) if is_transposed else (0, values.view(-1, group))
 
 
-def _combine_rows(rows: AnyRows, weights: Tensor) -> Mixed:
-    """Return one combination of the rows, by weights (1, n). It reads only the sources that have a weight in it."""
+def mix_rows(rows: AnyRows, weights: Floats) -> Mixed:
+    """Return weights @ rows. It reads only the stored rows that have a weight in it, also behind a pre-aggregator."""
     if isinstance(rows, Mixed) and rows.parts:
-        return Mixed(rows.parts, weights.numpy() @ rows.lines)
+        return Mixed(rows.parts, weights @ rows.lines)
     return Mixed([rows], weights)
 
 

@@ -62,9 +62,9 @@ OWN_PRIVATE_NAMES = {
     "byzflow.aggregation.attack_extras": {"_is_mirrored_on_updates", "_round_is_counter"},  # of Attack
     "byzflow.topology.named": {"_edges"},
     "byzflow_gossip.steps.peers": {"_weigh_models"},  # of ClampedGossip
-    "byzflow_gossip.steps.directions": {"_get_passes"},  # these three of Neighbourhood
-    "byzflow_gossip.steps.drift": {"_list_sizes", "_sample"},
-    "byzflow_gossip.steps.gross_faults": {"_get_passes", "_sample"},
+    "byzflow_gossip.steps.directions": {"_get_coordinates"},  # these three of Neighbourhood
+    "byzflow_gossip.steps.drift": {"_get_coordinates"},
+    "byzflow_gossip.steps.gross_faults": {"_get_coordinates"},
     "byzflow_aggregators.auto.steps.validation": {"_can_write_model"},  # of ArrayPasses
     "byzflow_compat.byzpy.actors": {"_kind", "_methods", "_number", "_owns"},  # of byzflow's ActorRef
     # Methods that users write, and the parts of the adapter's handles and federations

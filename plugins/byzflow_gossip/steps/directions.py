@@ -52,7 +52,7 @@ def compare_directions(
     coordinates = int(sizes.sum()) or peers.models.d
     if fully_connected and n == peers.is_compared.sum() == 1 + MAX_RING_NEIGHBOURS:  # three such peers are no ring
         if recent_directions:
-            agreements, coordinates = _compare_recent_directions(peers.models._get_passes(), peers.f, state)
+            agreements, coordinates = _compare_recent_directions(peers.models._get_coordinates().passes, peers.f, state)
         # As at a server, a neighbour must agree less than both other models.
         agreements[peers.own] = max(agreements[peers.own], np.delete(agreements, peers.own).min())
     elif n - 1 <= MAX_RING_NEIGHBOURS:  # two exclusions would split a ring

@@ -37,7 +37,7 @@ class PeerDriftState(NeighbourState):
 def list_moving_sizes(peers: Peers, clipping: ModelClipping, state: PeerDriftState) -> Indices:
     """Return the number of coordinates in each array, with 0 for a frozen one."""
     is_trained = peers.models.norms.peaks[..., peers.own] > 0
-    return peers.models._list_sizes() * _track_moving_arrays(is_trained, clipping.is_changed, state)
+    return peers.models._get_coordinates().sizes * _track_moving_arrays(is_trained, clipping.is_changed, state)
 
 
 def damp_neighbours(peers: Peers, mixing: Floats, sizes: Indices, state: PeerDriftState) -> Floats:
@@ -45,8 +45,9 @@ def damp_neighbours(peers: Peers, mixing: Floats, sizes: Indices, state: PeerDri
     if not sizes.any():
         return mixing
     places = choose_drift_coordinates(int(sizes.sum()))
-    skipped = np.cumsum(peers.models._list_sizes() - sizes)
-    sample, start = peers.models._sample(places + skipped[sizes.cumsum().searchsorted(places, "right")])
+    coordinates = peers.models._get_coordinates()
+    skipped = np.cumsum(coordinates.sizes - sizes)
+    sample, start = coordinates.sample(places + skipped[sizes.cumsum().searchsorted(places, "right")])
     drift = _advance_drift(start, state)
     is_compared = peers.is_compared
     if peers.bridges is not None:

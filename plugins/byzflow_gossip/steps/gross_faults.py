@@ -36,8 +36,8 @@ def leave_out_gross_faults(peers: Peers, state: PeerGrossState) -> Peers:
     """If more than f models are gross, return the peers with the largest f, no weight for those, and no allowances."""
     models = peers.models
     n = models.gram.n
-    arrays = models._get_passes()
-    updates, start = models._sample(choose_drift_coordinates(models.d))
+    _, sample, arrays = models._get_coordinates()
+    updates, start = sample(choose_drift_coordinates(models.d))
     model_norm = math.hypot(*start.tolist()) * math.sqrt(models.d / len(start))
     facts = RoundFacts(np.ones(n), False, np.zeros(n, bool), np.zeros(n), model_norm)
     is_excused = _track_large_sites(peers, _find_replaced_models(updates, start), state)
@@ -66,7 +66,7 @@ def _find_replaced_models(updates: Floats, start: Floats) -> Mask:
 def _track_large_sites(peers: Peers, is_replaced: Mask, state: PeerGrossState) -> Mask:
     """Return the models whose distance more data may explain. Peers report no sizes, but those show from the start."""
     lengths = np.sqrt(peers.models.norms.row_squares)
-    median = find_reference(lengths, count_minority(peers.models._get_passes()))
+    median = find_reference(lengths, count_minority(peers.models._get_coordinates().passes))
     is_long = lengths > MAX_NORM_RATIO * median
     along_others = peers.products[:, ~is_long].sum(1)
     is_opposed = along_others < -MIN_ALIGNMENT * lengths * math.sqrt(abs(along_others[~is_long].sum()))
