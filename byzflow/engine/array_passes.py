@@ -176,7 +176,7 @@ class ArrayPasses:
 
     def compute_sum(self, rule: ClippedSum) -> Flat:
         """Return a possible result, as one flat tensor for each array. It reads only the updates with a weight."""
-        return self._sum_rows(check_sum(rule, self.norms.l2.shape, "compute_sum needs")).answer
+        return sum_rows(self, check_sum(rule, self.norms.l2.shape, "compute_sum needs")).answer
 
     def restore(self, arrays: Flat) -> Any:
         """Return flat tensors in the form of one update, as `server_loss` takes them."""
@@ -203,7 +203,7 @@ class ArrayPasses:
 
     @cached_property
     def _has_candidate_kernel(self) -> bool:
-        if not (self._library and self._library.candidate and self._tables):
+        if not (self._library and self._tables):
             return False
         leaves = self._rows.layout.leaves
         return all(get_kernel_dtype(leaves[table.spans[0].leaf].dtype) == table.dtype for table in self._tables)
@@ -227,19 +227,6 @@ class ArrayPasses:
 
         for table in self._iter_tables():
             kernels.run_in_parts(partial(write_part, table), table.d, kernels.TILE_WIDTH, self.n)
-
-    def _sum_rows(self, rule: ClippedSum, audit: bool = False) -> ClampedResult:
-        rule = ClippedSum(rule.scales, rule.limits, rule.weights * self.is_finite)
-        if self._library:
-            answer, sums = self._sum_compiled(self._library, pack_sum(rule), audit)
-        else:
-            answer, sums = self._sum_tiles(pack_sum(rule), audit)
-        if not audit:
-            return ClampedResult(answer)
-        squares = self.norms.row_squares
-        weights = np.divide(sums[:, 0], squares, out=rule.weights.copy(), where=squares > 0)
-        distances = np.sqrt(np.where(self.is_finite, sums[:, 1], np.inf))
-        return ClampedResult(answer, torch.from_numpy(weights), torch.from_numpy(distances))
 
     def _iter_tables(self) -> Iterable[RowTable]:
         return self._tables or iter_shifted_tables(self._rows)
@@ -352,7 +339,17 @@ class ArrayPasses:
 
 def sum_rows(passes: ArrayPasses, rule: ClippedSum, audit: bool = False) -> ClampedResult:
     """Run the second pass with a checked sum. In the audit, a row's weight is lower by the share that was clipped."""
-    return passes._sum_rows(rule, audit)
+    rule = ClippedSum(rule.scales, rule.limits, rule.weights * passes.is_finite)
+    if passes._library:
+        answer, sums = passes._sum_compiled(passes._library, pack_sum(rule), audit)
+    else:
+        answer, sums = passes._sum_tiles(pack_sum(rule), audit)
+    if not audit:
+        return ClampedResult(answer)
+    squares = passes.norms.row_squares
+    weights = np.divide(sums[:, 0], squares, out=rule.weights.copy(), where=squares > 0)
+    distances = np.sqrt(np.where(passes.is_finite, sums[:, 1], np.inf))
+    return ClampedResult(answer, torch.from_numpy(weights), torch.from_numpy(distances))
 
 
 def _select_addresses(addresses: Addresses | None, arrays: Sequence[int]) -> bytes | None:

@@ -5,7 +5,7 @@ So each operator keeps its accuracy, also one of a plugin, and needs no second w
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from itertools import accumulate, groupby
 from typing import Any
@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from byzflow.engine.extras import PerRow
-from byzflow.layout import CPU, Flat, send_to_device, supports_float64
+from byzflow.layout import CPU, send_to_device, supports_float64
 from byzflow.rows import AnyRows, Mixed, Ranked, Rows, Shifted
 
 COPY_ELEMENTS = 1 << 24  # about the most that is joined for one copy
@@ -80,11 +80,6 @@ def _copy_stored_rows(rows: Rows) -> Rows:
     count = len(rows.layout.leaves)
     sources = tuple(leaves[start : start + count] for start in range(0, len(leaves), count))
     return Rows(sources, replace(rows.layout, device=CPU))
-
-
-def send_answers(answers: Sequence[Flat], device: torch.device) -> list[Flat]:
-    """Return results of the CPU on the device."""
-    return [[send_to_device(leaf, device) for leaf in answer] for answer in answers]
 
 
 def move_tensors(value: Any, device: torch.device) -> Any:

@@ -71,7 +71,6 @@ class Library(NamedTuple):
     pick: dict[torch.dtype, Callable[..., int]]
     clipped_sum: dict[torch.dtype, Callable[..., int]]
     candidate: dict[torch.dtype, Callable[..., int]]
-    """Empty in an editable install whose kernels are older."""
 
 
 class _Program(ctypes.Structure):
@@ -132,7 +131,6 @@ def _load_kernel_library(family: str) -> Library:
     filters.argtypes = (p, z, z, z, ctypes.c_double, ctypes.c_double, ctypes.c_double, p)
     weiszfeld.argtypes = (p, z, i, i, p, p, i, p, p)
     table = (p, p, p, i, z, z)  # addresses, lengths, kinds, n, start, stop
-    has_candidate = hasattr(dll, "byzflow_candidate_f32")
     return Library(
         family,
         bind_kernel("pass", *table, p, p, i, p, p, i, p),
@@ -150,7 +148,7 @@ def _load_kernel_library(family: str) -> Library:
         bind_kernel("array_norms", *table, i, p),
         bind_kernel("pick", p, p, i, i, p, p, z, p),
         bind_kernel("clipped_sum", *table, i, p, p, i, p),
-        bind_kernel("candidate", *table, i, p, ctypes.c_double, p, p, p, i) if has_candidate else {},
+        bind_kernel("candidate", *table, i, p, ctypes.c_double, p, p, p, i),
     )
 
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
+import timeit
 from dataclasses import dataclass
 from functools import cache
 
@@ -118,7 +117,7 @@ def estimate_plan(operator: Operator, n: int, d: int, dtype: torch.dtype = torch
 def _time_columns(operator: CoordinateWise, n: int, d: int) -> float:
     """Return the seconds that `columns` takes for d coordinates, from a trial on a few of them."""
     sample = torch.randn(n, TIMED_COORDINATES, generator=torch.Generator().manual_seed(0))
-    return _measure_best_seconds(lambda: operator.columns(sample), repeats=1) * d / TIMED_COORDINATES
+    return timeit.timeit(lambda: operator.columns(sample), number=1) * d / TIMED_COORDINATES
 
 
 def _count_comparators(operator: CoordinateWise, n: int) -> float:
@@ -133,10 +132,10 @@ def measure_speeds(threads: int) -> _Speeds:
     rows = Rows.of(list(torch.ones(n, d)))
     mixed = Mixed([rows], torch.full((n, n), 1 / n, dtype=torch.float64))
     moved = n * d * 4
-    read = moved / _measure_best_seconds(lambda: [source[0].sum() for source in rows.sources])
+    read = moved / min(timeit.repeat(lambda: [source[0].sum() for source in rows.sources], repeat=3, number=1))
     middle = RankMean(n // 2, n // 2 + 1)
     rank, gram, mix = (
-        max(_measure_best_seconds(work) - passes * moved / read, 1e-6)
+        max(min(timeit.repeat(work, repeat=3, number=1)) - passes * moved / read, 1e-6)
         for work, passes in (
             (lambda: reduce_columns(rows, middle, rule=middle), 1),
             (lambda: compute_inner_products(rows, []), 1),
@@ -145,12 +144,3 @@ def measure_speeds(threads: int) -> _Speeds:
     )
     comparators = len(build_sorting_network(n, n // 2, n // 2 + 1))
     return _Speeds(read, (n + 1) * (n + 2) * d / gram, 2 * n * n * d / mix, comparators * d / rank)
-
-
-def _measure_best_seconds(work: Callable[[], object], repeats: int = 3) -> float:
-    seconds = []
-    for _ in range(repeats):
-        start = time.perf_counter()
-        work()
-        seconds.append(time.perf_counter() - start)
-    return min(seconds)

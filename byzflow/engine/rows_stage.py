@@ -42,17 +42,10 @@ def run_rows_operator(
         state = convert_state_to_per_row(operator, close_state(operator, arguments, n), n, mixer.parts[0].n)
         answers, weights = output if audit else (output, None)
     sizes = [leaf.numel for leaf in mixer.rows.layout.leaves]
-    if not _has_leaf_sizes(answers, sizes):
+    if not isinstance(answers, list) or any(list(map(torch.numel, row)) != sizes for row in answers):
         expected = f"a list of rows, each a list of flat tensors with {' and '.join(map(str, sizes))} numbers"
         raise ContractError(f"{operator.name}: produce(rows) must return {expected}")
     if weights is None:
         return answers, None, state, frozen, clipped
     shares = weights.numpy()[None]
     return answers, shares if mixer.mixing is None else shares @ mixer.mixing, state, frozen, clipped
-
-
-def _has_leaf_sizes(answers: Any, sizes: list[int]) -> bool:
-    """Return whether `answers` is a list of rows, each with tensors of these sizes."""
-    if not isinstance(answers, list):
-        return False
-    return all(list(map(torch.numel, row)) == sizes for row in answers)

@@ -208,8 +208,7 @@ def test_the_plan_lists_passes_and_bytes() -> None:
 
 def test_the_plan_times_only_an_operator_without_a_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
     byzflow.parse("median").plan(10, 1000)  # the machine's speeds are measured once, with the real clock
-    hours = iter(range(0, 36_000, 3600))
-    monkeypatch.setattr(plan, "time", SimpleNamespace(perf_counter=lambda: next(hours)))
+    monkeypatch.setattr(plan, "timeit", SimpleNamespace(timeit=lambda work, number: 3600))
     slow, fast = (byzflow.parse(name, f=2).plan(10, 2 * plan.TIMED_COORDINATES) for name in ("fed_rdf", "trimmed_mean"))
     assert slow.milliseconds == pytest.approx(2 * 3_600_000, rel=0.01)
     assert fast.milliseconds < 3_600_000
