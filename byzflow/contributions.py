@@ -29,7 +29,7 @@ MIN_ORDINARY = 100  # with 50 samples, twice as many healthy clients were named 
 REMOVED_SHARES = 2  # backdoors survived the removal of a single share
 MIN_PUSH_RATIO = 2
 # A mean over a sentence's tokens hides their largest rise, but not their mean loss. So a push must also exceed this
-# part of that loss, which separated healthy language models from backdoors in the benchmark's tuning tasks.
+# part of that loss. It is a precaution: it changed no name in the benchmark.
 MIN_PUSH_PER_LOSS = 0.25
 MAX_LISTED_CLIENTS = 10
 CAVEATS = (
