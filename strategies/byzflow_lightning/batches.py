@@ -36,24 +36,24 @@ def size(batch: Any) -> int:
     return sizes.pop()
 
 
-def _iter_arrays(value: Any) -> Iterator[Tensor | np.ndarray[Any, Any]]:
-    """Yield all tensors and arrays of at least one dimension, however deeply nested."""
-    if isinstance(value, Tensor | np.ndarray):
-        if value.ndim:
-            yield value
-    else:
-        for part in _list_children(value):
-            yield from _iter_arrays(part)
-
-
-def _list_children(value: Any) -> list[Any]:
+def iter_leaves(value: Any) -> Iterator[Any]:
+    """Yield the values within mappings, lists and tuples, however deeply nested."""
     if isinstance(value, Mapping):
-        return list(value.values())
+        value = list(value.values())
     if isinstance(value, list | tuple):
-        return list(value)
-    if is_dataclass(value) and not isinstance(value, type):
-        return [getattr(value, field.name) for field in fields(value)]
-    return []
+        for part in value:
+            yield from iter_leaves(part)
+    else:
+        yield value
+
+
+def _iter_arrays(value: Any) -> Iterator[Tensor | np.ndarray[Any, Any]]:
+    """Yield all tensors and arrays of at least one dimension, also those within dataclasses."""
+    for leaf in iter_leaves(value):
+        if isinstance(leaf, Tensor | np.ndarray) and leaf.ndim:
+            yield leaf
+        elif is_dataclass(leaf) and not isinstance(leaf, type):
+            yield from _iter_arrays([getattr(leaf, field.name) for field in fields(leaf)])
 
 
 def _slice_batch(value: Any, start: int, stop: int, batch_size: int) -> Any:

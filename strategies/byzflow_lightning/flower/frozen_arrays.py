@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Collection, Mapping, MutableMapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, cast
@@ -20,6 +20,7 @@ from byzflow.common.text.name_lists import join_names
 from byzflow.common.torch_internals import DispatchMode, skip_compiled_code
 from byzflow.errors import ModelError
 from byzflow.learning.model_files.checkpoint_model import compute_checksums, list_unsent_arrays, select_large_parameters
+from byzflow_lightning.batches import iter_leaves
 from byzflow_lightning.ddp.hooks import Method
 from byzflow_lightning.packages import Callback
 
@@ -181,7 +182,7 @@ class _ReadWatch(DispatchMode):  # type: ignore[no-untyped-call]
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **kwargs or {})
-        inputs = list(_iterate_tensors([*args, *(kwargs or {}).values()]))
+        inputs = [value for value in iter_leaves([args, kwargs]) if isinstance(value, Tensor)]
         origins = list(map(self.list_sources, inputs))
         if sources := set[str]().union(*origins):
             uses = set[str]().union(*map(self.list_used_by, inputs))
@@ -190,7 +191,7 @@ class _ReadWatch(DispatchMode):  # type: ignore[no-untyped-call]
                 if tensor.numel() > 1 and not only_joins:
                     uses |= sources - own_sources
             self.used |= uses
-            for memory in map(_get_memory, _iterate_tensors(result)):
+            for memory in map(_get_memory, filter(torch.is_tensor, iter_leaves(result))):
                 self._sources.setdefault(memory, set()).update(sources)
                 self._uses.setdefault(memory, set()).update(uses)
         return result
@@ -212,11 +213,3 @@ class _ExportWatch(TorchFunctionMode):
 def _get_memory(tensor: Tensor) -> object:
     """Return the object that a tensor shares with its views. A sparse one has none."""
     return tensor.untyped_storage() if tensor.layout == torch.strided else tensor
-
-
-def _iterate_tensors(value: Any) -> Iterator[Tensor]:
-    if isinstance(value, list | tuple):
-        for item in value:
-            yield from _iterate_tensors(item)
-    elif isinstance(value, Tensor):
-        yield value

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import sys
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain, repeat
 from typing import Any
@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from byzflow.common.torch_internals import get_children
 from byzflow_lightning import internals
+from byzflow_lightning.batches import iter_leaves
 from byzflow_lightning.ddp import hooks
 from byzflow_lightning.ddp.scores.metric_log import MetricLog
 from byzflow_lightning.ddp.scores.metric_tensors import (
@@ -239,13 +240,9 @@ def _list_metrics(module: nn.Module) -> list[tuple[str, Any]]:
 
 def _iter_loggable_numbers(result: Any) -> Iterator[float]:
     """Yield the numbers of a result that a program may log: its elements, and their mean and sum."""
-    if isinstance(result, Mapping):
-        result = list(result.values())
-    if isinstance(result, tuple | list):
-        for part in result:
-            yield from _iter_loggable_numbers(part)
-    elif isinstance(result, Tensor) and not result.is_complex():
-        values = result.detach().flatten()
+    tensors = [part for part in iter_leaves(result) if isinstance(part, Tensor) and not part.is_complex()]
+    for tensor in tensors:
+        values = tensor.detach().flatten()
         if len(values) > 1:
             yield float(values.float().mean())
             yield float(values.sum())

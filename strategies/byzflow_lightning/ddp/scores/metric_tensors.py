@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from itertools import zip_longest
 from typing import Any
 
@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from byzflow_lightning import internals
+from byzflow_lightning.batches import iter_leaves
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.messages import DTYPES
 
@@ -117,13 +118,9 @@ def compute_merged(metric: Any, compute: Callable[[], Any], states: list[State])
 
 def flatten_result(result: Any) -> Tensor:
     """Return all real numbers of a result as one vector on the host."""
-    if isinstance(result, Mapping):
-        result = list(result.values())
-    if isinstance(result, tuple | list) and result:
-        return torch.cat([flatten_result(part) for part in result])
-    if isinstance(result, Tensor | int | float):
-        return torch.as_tensor(result, device="cpu").detach().real.flatten().double()
-    return torch.zeros(0, dtype=torch.float64, device="cpu")
+    parts = [part for part in iter_leaves(result) if isinstance(part, Tensor | int | float)]
+    vectors = [torch.as_tensor(part, device="cpu").detach().real.flatten().double() for part in parts]
+    return torch.cat(vectors) if vectors else torch.zeros(0, dtype=torch.float64, device="cpu")
 
 
 def is_total(metric: Any, once: Tensor, twice: Tensor) -> bool:

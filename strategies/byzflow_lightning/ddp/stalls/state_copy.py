@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from byzflow.common.torch_internals import copy_tensors
+from byzflow_lightning.batches import iter_leaves
 
 Place = tuple[Any, ...]  # the keys and indices that lead to a value
 CONSTANT_TYPES = (str, bytes, int, float, type(None), PathLike)
@@ -124,7 +125,8 @@ class StateCopy:
         """
         if self._module is None:
             return
-        size = _count_bytes(state)
+        tensors = filter(torch.is_tensor, iter_leaves(state))
+        size = sum(tensor.numel() * tensor.itemsize for tensor in tensors if not tensor.is_cpu)
         if size <= MAX_GROWTH * self._placed_bytes:
             return
         if self._is_on_device:  # a new copy may not fit beside the old one, so it waits on the host for a step
@@ -141,15 +143,6 @@ class StateCopy:
             return target
         target = torch.empty_like(tensor, device=device)
         return target if device == self._device else target.pin_memory()  # else a copy makes the host wait
-
-
-def _count_bytes(state: Any) -> int:
-    """Return the size of the tensors of a nested state that are not on the host."""
-    if isinstance(state, Tensor):
-        return 0 if state.is_cpu else state.numel() * state.itemsize
-    if isinstance(state, dict):
-        return sum(map(_count_bytes, state.values()))
-    return sum(map(_count_bytes, state)) if type(state) in (list, tuple) else 0
 
 
 def _is_complete(event: Any) -> bool:

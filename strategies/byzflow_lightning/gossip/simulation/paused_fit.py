@@ -23,6 +23,7 @@ from byzflow.common.devices import list_started_gpus
 from byzflow.errors import DataError, SpecError
 from byzflow.learning.randomness import seed_global_rngs
 from byzflow_lightning import internals
+from byzflow_lightning.batches import iter_leaves
 from byzflow_lightning.flower.silent_trainers import silence
 
 Command = Literal["train", "finish", "abort"]
@@ -361,10 +362,7 @@ def is_datamodule(data: Any) -> bool:
 
 
 def find_loader_generators(loaders: Any) -> list[torch.Generator]:
-    if isinstance(loaders, Mapping | list | tuple):
-        parts = loaders.values() if isinstance(loaders, Mapping) else loaders
-        return [generator for part in parts for generator in find_loader_generators(part)]
-    owners = loaders, getattr(loaders, "sampler", None)
+    owners = [owner for loader in iter_leaves(loaders) for owner in (loader, getattr(loader, "sampler", None))]
     generators = (getattr(owner, "generator", None) for owner in owners)
     return [generator for generator in generators if isinstance(generator, torch.Generator)]
 
