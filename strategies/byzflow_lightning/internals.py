@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from copy import deepcopy
 from dataclasses import replace
 from importlib import import_module
@@ -101,6 +101,19 @@ def check_all_names() -> None:
     check_private_names([*list_private_names("lightning.pytorch"), *TORCHMETRICS_NAMES])
 
 
+@contextmanager
+def override_attributes(owner: Any, /, **values: Any) -> Iterator[None]:
+    """Give some attributes of an object these values within the block, and then their earlier ones."""
+    earlier = {name: getattr(owner, name) for name in values}
+    try:
+        for name, value in values.items():
+            setattr(owner, name, value)
+        yield
+    finally:
+        for name, value in earlier.items():
+            setattr(owner, name, value)
+
+
 # Modules
 
 
@@ -119,14 +132,9 @@ def get_running_hook(module: Any) -> str:
     return module._current_fx_name or ""
 
 
-@contextmanager
-def log_as_training_step(module: Any) -> Iterator[None]:
+def log_as_training_step(module: Any) -> AbstractContextManager[None]:
     """Let `module.log` work as in `training_step`. Other hooks may not log steps."""
-    caller, module._current_fx_name = module._current_fx_name, "training_step"
-    try:
-        yield
-    finally:
-        module._current_fx_name = caller
+    return override_attributes(module, _current_fx_name="training_step")
 
 
 # Strategies and plugins
@@ -401,12 +409,9 @@ def set_cached_result(metric: Any, result: Any) -> None:
 
 def compute_without_sync(metric: Any, compute: Callable[[], Any], update_count: int) -> Any:
     """Return a new result from the present state, as if it came from so many updates."""
-    to_sync, count = metric._to_sync, metric._update_count
-    metric._to_sync, metric._computed, metric._update_count = False, None, update_count
-    try:
+    metric._computed = None
+    with override_attributes(metric, _to_sync=False, _update_count=update_count):
         return compute()
-    finally:
-        metric._to_sync, metric._update_count = to_sync, count
 
 
 @contextmanager

@@ -235,11 +235,8 @@ class BatchReader:
         if internals.is_sequential(self.combined):
             for source in self._sources:
                 source.padding = padding
-        self._new_sources = self._sources
-        try:
+        with internals.override_attributes(self, _new_sources=self._sources):
             build_iterator()
-        finally:
-            self._new_sources = None
         self._set_lengths()
         return _join_batches(self.combined, self._sources)
 

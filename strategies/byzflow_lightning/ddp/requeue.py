@@ -63,13 +63,9 @@ class Requeue:
         if self._signal_time is None or not self._trainer.is_global_zero or is_sharded(self._trainer.strategy.model):
             return
         if time.monotonic() - self._signal_time > MAX_EVALUATION_WAIT_S:
-            is_due = self._is_due  # all ranks must keep the same value
-            self.saves_alone = True
-            try:
+            # All ranks must keep the same value of `_is_due`.
+            with internals.override_attributes(self, saves_alone=True, _is_due=self._is_due):
                 self._run_handler("stepped")
-            finally:
-                self.saves_alone = False
-                self._is_due = is_due
 
     def _run_handler(self, stage: Stage) -> None:
         trainer = self._trainer

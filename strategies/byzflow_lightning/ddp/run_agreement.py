@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 import torch.distributed as dist
@@ -137,26 +137,18 @@ class RunAgreement:
         if self._sends_states:
             self.agreement.exchange({})
 
-    @contextmanager
-    def limit_metric_requests(self) -> Iterator[None]:
+    def limit_metric_requests(self) -> AbstractContextManager[None]:
         """Within a training step, leave a new metric to torchmetrics unless a failed rank would send its state."""
-        self._states.is_served = self._sends_states or not self.trainer.lightning_module.automatic_optimization
-        try:
-            yield
-        finally:
-            self._states.is_served = True
+        is_served = self._sends_states or not self.trainer.lightning_module.automatic_optimization
+        return internals.override_attributes(self._states, is_served=is_served)
 
     @contextmanager
     def exclude_from_metrics(self) -> Iterator[None]:
         """Keep a step out of the logged metrics and of torchmetrics, because its batch is a repeated one."""
-        self._logged.is_muted = True
-        try:
-            with ExitStack() as stack:
-                for metric in self._states.metrics.values():
-                    stack.enter_context(internals.discard_updates(metric))
-                yield
-        finally:
-            self._logged.is_muted = False
+        with internals.override_attributes(self._logged, is_muted=True), ExitStack() as stack:
+            for metric in self._states.metrics.values():
+                stack.enter_context(internals.discard_updates(metric))
+            yield
 
 
 def _raise_for_missing_batches(error: Exception | None, rank_numbers: list[Numbers]) -> None:

@@ -10,6 +10,7 @@ import math
 import sys
 import warnings
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import chain, repeat
 from typing import Any
@@ -181,18 +182,15 @@ class MetricStates:
 
     def _run_trial(self, metric: Any, compute: Callable[[], Any]) -> Any:
         """Return a result that the program does not get, or None after an error. It leaves no trace, and is local."""
-        self._is_in_trial = True
-        try:
-            with (
-                discard_changes(metric),
-                listen_to_collectives(refuse_collective),
-                warnings.catch_warnings(action="ignore"),  # such as of an unseen class
-            ):
-                return compute()
-        except Exception:
-            return None
-        finally:
-            self._is_in_trial = False
+        with (
+            suppress(Exception),
+            internals.override_attributes(self, _is_in_trial=True),
+            discard_changes(metric),
+            listen_to_collectives(refuse_collective),
+            warnings.catch_warnings(action="ignore"),  # such as of an unseen class
+        ):
+            return compute()
+        return None
 
     def _exchange_states(self, name: str) -> None:
         """Set `_states` to the ranks' valid states of a metric, and `_left_out` to those ranks that do not count.

@@ -96,24 +96,19 @@ def compute_merged(metric: Any, compute: Callable[[], Any], states: list[State])
 
     The metric holds the merged state only during this call, and then gets its own back.
     """
-    saved = {key: getattr(metric, key) for key in states[0]}
-    try:
-        for key, original in saved.items():
-            reduce = internals.get_reductions(metric)[key]
-            parts = [state[key] for state in states]
-            merged: Any = [part for row in zip_longest(*parts) for part in row if part is not None]
-            if not isinstance(original, list):
-                merged = torch.stack(merged)
-            elif not merged and _is_concatenated(metric, key):
-                merged = [torch.empty(0, device=metric.device, dtype=metric.dtype)]
-            if reduce is not None and len(merged) > 0:
-                merged = reduce(merged)
-            setattr(metric, key, merged)
-        count = internals.count_updates(metric) or len(states) - 1  # no warning if only this rank has no samples
+    entries = {}
+    for key in states[0]:
+        reduce = internals.get_reductions(metric)[key]
+        parts = [state[key] for state in states]
+        merged: Any = [part for row in zip_longest(*parts) for part in row if part is not None]
+        if not isinstance(getattr(metric, key), list):
+            merged = torch.stack(merged)
+        elif not merged and _is_concatenated(metric, key):
+            merged = [torch.empty(0, device=metric.device, dtype=metric.dtype)]
+        entries[key] = reduce(merged) if reduce is not None and len(merged) > 0 else merged
+    count = internals.count_updates(metric) or len(states) - 1  # no warning if only this rank has no samples
+    with internals.override_attributes(metric, **entries):
         return internals.compute_without_sync(metric, compute, count)
-    finally:
-        for key, original in saved.items():
-            setattr(metric, key, original)
 
 
 def flatten_result(result: Any) -> Tensor:

@@ -10,8 +10,8 @@ import math
 import random
 import sys
 import threading
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
+from contextlib import ExitStack
 from functools import cache, partial
 from queue import SimpleQueue
 from typing import Any, Literal
@@ -178,18 +178,6 @@ class PausedFit:
 
     # Called by the loops
 
-    @contextmanager
-    def hide_planned_limits(self) -> Iterator[None]:
-        """Hide the planned length from the loops. A later run may resume this one, so only `finish` ends the fit."""
-        fit_loop, epoch_loop = self.trainer.fit_loop, self.trainer.fit_loop.epoch_loop
-        limits = fit_loop.max_epochs, epoch_loop.max_steps
-        if not self.has_limit:
-            fit_loop.max_epochs = epoch_loop.max_steps = -1
-        try:
-            yield
-        finally:
-            fit_loop.max_epochs, epoch_loop.max_steps = limits
-
     @property
     def is_resuming_mid_epoch(self) -> bool:
         return self._restored is not None and self._restored["fetched"] > 0
@@ -264,7 +252,12 @@ class _LoopMixin:
 
     @property
     def done(self: Any) -> bool:
-        with self.paused_fit.hide_planned_limits():
+        with ExitStack() as stack:
+            # The loops must not see the planned length. A later run may resume this one, so only `finish` ends the fit.
+            if not self.paused_fit.has_limit:
+                fit_loop = self.trainer.fit_loop
+                stack.enter_context(internals.override_attributes(fit_loop, max_epochs=-1))
+                stack.enter_context(internals.override_attributes(fit_loop.epoch_loop, max_steps=-1))
             if super().done:  # type: ignore[misc]
                 return True
         return bool(self.paused_fit.pause_if_no_steps_remain())
