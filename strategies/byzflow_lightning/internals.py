@@ -189,10 +189,6 @@ def call_before_optimizer_step(precision_plugin: Any, callback: Callable[[Any], 
 # The Trainer and its loops
 
 
-def dump_checkpoint(trainer: Any) -> Any:
-    return trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
-
-
 def list_hook_owners(trainer: Any, hook: str) -> list[Any]:
     """Return the callbacks, and then the module, as far as they define a hook."""
     is_overridden = import_module(f"{find_package(trainer)}.utilities.model_helpers").is_overridden
@@ -211,11 +207,6 @@ def get_loaded_checkpoint(trainer: Any) -> Any:
 
 def get_train_fetcher(trainer: Any) -> Any:
     return trainer.fit_loop._data_fetcher
-
-
-def get_prefetched_batches(trainer: Any) -> Any:
-    """Return the batches that were read ahead of the training, or None if the step fetches its own."""
-    return getattr(trainer.fit_loop._data_fetcher, "batches", None)
 
 
 def get_loader_states(trainer: Any) -> Any:
@@ -268,11 +259,6 @@ def is_searching_learning_rate(trainer: Any) -> bool:
 def list_train_loaders(trainer: Any) -> list[Any]:
     combined = trainer.fit_loop._combined_loader
     return [] if combined is None else list(combined.flattened)
-
-
-def request_train_loader(trainer: Any) -> Any:
-    """Return the result of `train_dataloader` of the module or the data module."""
-    return trainer.fit_loop._data_source.dataloader()
 
 
 def get_data_source(loop: Any) -> Any:
@@ -348,10 +334,6 @@ def list_logged_names(results: Any, entry: Any, on_step: bool) -> tuple[str, ...
 
 
 # torchmetrics
-
-
-def check_torchmetrics() -> None:
-    check_private_names(TORCHMETRICS_NAMES)
 
 
 def get_reductions(metric: Any) -> Mapping[str, Any]:

@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from byzflow.errors import SpecError
@@ -53,19 +53,11 @@ def intercept_gradients(ddp: DistributedDataParallel, reducer: RobustReducer | N
     if reducer is not None:
         reducer._wrap_reduction(partial(HeldBuckets, change))
         return
-    hook = HeldBuckets(change, partial(_average_bucket, ddp.process_group))
+    hook = HeldBuckets(change, partial(allreduce_hook, ddp.process_group))
     try:  # without annotations: torch reads them, and not as strings
         ddp.register_comm_hook(None, lambda _, bucket: hook(bucket))
     except RuntimeError:
         raise SpecError("AttackedDDP needs DDP's communication hook, and the model has one: remove that") from None
-
-
-def _average_bucket(group: dist.ProcessGroup, bucket: Any) -> torch.futures.Future[Tensor]:
-    buffer = bucket.buffer()
-    dist.all_reduce(buffer.div_(group.size()), group=group)
-    result = make_future(buffer.device)
-    result.set_result(buffer)
-    return result
 
 
 def _view_gradients(bucket: Any) -> dict[Tensor, Tensor]:

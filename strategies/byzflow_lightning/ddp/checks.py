@@ -27,11 +27,6 @@ def lacks_other_ranks(strategy: Any, aggregator: Operator) -> bool:
     return getattr(strategy, "world_size", None) == 1 and aggregator.min_senders > 1
 
 
-def check_prediction_lengths(lengths: list[int]) -> None:
-    if len(set(lengths)) > 1:
-        raise SpecError(f"with FSDP, all ranks must predict as many batches, got {lengths}: pad the data")
-
-
 def check_single_device_fit(strategy: Any, is_allowed: bool) -> None:
     if not is_allowed:
         raise SpecError(

@@ -20,13 +20,11 @@ class Hook:
         self.owner, self.name, self.wrapper, self.instance_method = owner, name, wrapper, instance_method
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return self.wrapper(self.get_original(), *args, **kwargs)
-
-    def get_original(self) -> Any:
-        if self.instance_method is not None:
-            return self.instance_method
-        method = getattr(type(self.owner), self.name)
-        return do_nothing if method is None else method.__get__(self.owner)
+        original = self.instance_method
+        if original is None:
+            method = getattr(type(self.owner), self.name)
+            original = do_nothing if method is None else method.__get__(self.owner)
+        return self.wrapper(original, *args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Become the plain method, for an owner that copies its attributes without `__getstate__`."""

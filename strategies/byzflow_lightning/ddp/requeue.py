@@ -69,7 +69,7 @@ class Requeue:
 
     def _run_handler(self, stage: Stage) -> None:
         trainer = self._trainer
-        generators = trainer.strategy._stall_watch.epoch_generators
+        generators = trainer.strategy._stall_watch.last_step.epoch_generators
         with nullcontext() if trainer.sanity_checking else name_point_in_checkpoints(trainer, stage, generators):
             self._handler(self._signal, None)
         self._signal_time = None  # also that of a signal which has come meanwhile

@@ -33,7 +33,7 @@ class RunAgreement:
         self.patches = Patches()
         self._states = MetricStates(trainer, f, group, rule)
         self.patches.callback(self._states.release)
-        self._logged = LoggedMetrics(trainer, self._states, self.patches)
+        self.logged = LoggedMetrics(trainer, self._states, self.patches)
         self.agreement = self._states.agreement
         self.pooled = self._states.pooled
         self._cursor = cursor
@@ -53,8 +53,8 @@ class RunAgreement:
 
     def agree_on_epoch(self) -> None:
         """Agree only on the logged values of an epoch. Callbacks end it before the module does, and may read them."""
-        rank_numbers = self.agreement.exchange(self._logged.collect_new_values(on_step=False))
-        self._logged.write_agreed_values(rank_numbers, on_step=False, has_failed=self._has_failed)
+        rank_numbers = self.agreement.exchange(self.logged.collect_new_values(on_step=False))
+        self.logged.write_agreed_values(rank_numbers, on_step=False, has_failed=self._has_failed)
 
     def note_failure(self, evaluation_error: Exception | None = None) -> None:
         """Note a missed step. Its error is raised later outside of `fit`, or if nearly all ranks have one."""
@@ -72,10 +72,6 @@ class RunAgreement:
         if self.trainer.received_sigterm:
             self.termination.raise_if_unanswered()
 
-    def start_copy_of_metrics(self) -> None:
-        """Begin to copy the step's logged values from a GPU, which saves `agree_on_metrics` a wait."""
-        self._logged.start_copy()
-
     def agree_on_metrics(self, on_step: bool) -> None:
         """Agree on newly logged metrics, learning rates and the decision to stop. Every rank must call this."""
         trainer = self.trainer
@@ -87,7 +83,7 @@ class RunAgreement:
         }
         error, self._evaluation_error = self._evaluation_error, None
         rank_numbers = self.agreement.exchange(
-            self._logged.collect_new_values(on_step)
+            self.logged.collect_new_values(on_step)
             | {key: float(group["lr"]) for key, group in groups.items()}
             | {"stop": float(trainer.should_stop or self._wants_to_stop), "failed": float(error is not None)}
             | {HAS_METRICS: float(bool(self._states.metrics))}
@@ -111,7 +107,7 @@ class RunAgreement:
         for key, group in groups.items():
             if math.isfinite(lr := self._agree_on_number(rank_numbers, key, "min")):
                 group["lr"] = self._last_lrs[key] = lr
-        self._logged.write_agreed_values(rank_numbers, on_step, self._has_failed)
+        self.logged.write_agreed_values(rank_numbers, on_step, self._has_failed)
 
     def _agree_on_number(self, rank_numbers: list[Numbers], key: str, reduction: str) -> float:
         values = [numbers[key] for numbers in rank_numbers if key in numbers]
@@ -122,13 +118,13 @@ class RunAgreement:
         """Agree on values that a validation or test step has logged with `on_step` and `sync_dist`, if any."""
         self.termination.stop_if_overdue()
         self.requeue.run_if_overdue()
-        if numbers := self._logged.collect_new_values(on_step=True, synced_only=True):
+        if numbers := self.logged.collect_new_values(on_step=True, synced_only=True):
             rank_numbers = self.agreement.exchange(numbers, Topic.EVALUATION_STEP)
-            self._logged.write_agreed_values(rank_numbers, on_step=True, has_failed=False)
+            self.logged.write_agreed_values(rank_numbers, on_step=True, has_failed=False)
 
     def end_step_or_epoch(self) -> None:
         """Forget which numbers were computed and logged, once all of them are agreed on."""
-        self._logged.agreed_names.clear()
+        self.logged.agreed_names.clear()
         self._states.estimates.clear()
         self._states.log.compare_ranks()
 
@@ -145,7 +141,7 @@ class RunAgreement:
     @contextmanager
     def exclude_from_metrics(self) -> Iterator[None]:
         """Keep a step out of the logged metrics and of torchmetrics, because its batch is a repeated one."""
-        with internals.override_attributes(self._logged, is_muted=True), ExitStack() as stack:
+        with internals.override_attributes(self.logged, is_muted=True), ExitStack() as stack:
             for metric in self._states.metrics.values():
                 stack.enter_context(internals.discard_updates(metric))
             yield

@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from byzflow import Operator
 from byzflow.common.torch_internals import allow_sync_batch_norm_on_cpu
+from byzflow.errors import SpecError
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import internals
 from byzflow_lightning.ddp import checks
@@ -28,7 +29,12 @@ from byzflow_lightning.ddp.failures.failed_steps import FailureHandler
 from byzflow_lightning.ddp.fetching import NO_LENGTH, Fetching
 from byzflow_lightning.ddp.hooks import Method, replace_method, unwrap_methods, wrap_method
 from byzflow_lightning.ddp.loading.loaders import find_length
-from byzflow_lightning.ddp.loading.stream_cursor import StreamCursor, log_unread_tails, read_start, store_starts
+from byzflow_lightning.ddp.loading.stream_cursor import (
+    STARTS_KEY,
+    StreamCursor,
+    log_unread_tails,
+    read_start,
+)
 from byzflow_lightning.ddp.module_hooks import ModuleHooks
 from byzflow_lightning.ddp.reports import AuditLogger
 from byzflow_lightning.ddp.run_agreement import RunAgreement
@@ -63,9 +69,8 @@ class RobustRanks(Base):
         Trainer(strategy=RobustDDPStrategy("auto", f=1), devices=4)
         Trainer(strategy="robust_ddp", devices=4)  # the same
 
-    It protects gradients, buffers and learning rates. Logged values are those of plain DDP. For their trimmed estimate,
-    let a callback or scheduler monitor "robust/NAME". A rank whose step raises an error, or which has no data left,
-    has no gradient in that step, and continues.
+    It protects what `RobustDDP` does. A rank whose step raises an error, or which has no data left, has no gradient in
+    that step, and continues.
 
     Parameters
     ----------
@@ -221,15 +226,12 @@ class RobustRanks(Base):
     def _start_stall_watch(self, trainer: Any) -> None:
         watch = self._stall_watch = StallWatch(trainer, self.reducer.fault_log, self._list_unfit_ranks)
         watch.judge.stall_timeout = self._stall_timeout
-        watch.time_waits(self._run, "agree_on_metrics")
-        watch.time_waits(self._run, "agree_on_epoch")
-
-        def note_progress() -> None:  # of batches that no loop of the Trainer counts
-            watch.timer.progress += 1
+        watch.time_method(self._run, "agree_on_metrics")
+        watch.time_method(self._run, "agree_on_epoch")
 
         if self._fetching is not None:
-            self._fetching.cursor.note_progress = note_progress
-            watch.time_waits(self._fetching, "vote_on_step")
+            self._fetching.cursor.note_progress = watch.note_progress
+            watch.time_method(self._fetching, "vote_on_step")
         if isinstance(self.model, DistributedDataParallel):
             self.reducer._wrap_reduction(lambda reduce_bucket: partial(watch.send_bucket, reduce_bucket))
 
@@ -258,7 +260,9 @@ class RobustRanks(Base):
         dataloader = super().process_dataloader(dataloader)
         if self._run is not None and self._run.trainer.predicting and self._failures.is_sharded:
             length = find_length(dataloader)
-            checks.check_prediction_lengths(self._run.agreement.gather_counts(NO_LENGTH if length is None else length))
+            lengths = self._run.agreement.gather_counts(NO_LENGTH if length is None else length)
+            if len(set(lengths)) > 1:
+                raise SpecError(f"with FSDP, all ranks must predict as many batches, got {lengths}: pad the data")
         return dataloader
 
     # Steps
@@ -304,7 +308,7 @@ class RobustRanks(Base):
         if self._run is not None and self._failures.missing_batch is not None:
             self._failures.own.discard_gradient()
         if self._run is not None and not closure_loss.is_cpu:
-            self._run.start_copy_of_metrics()
+            self._run.logged.start_copy()  # this saves `agree_on_metrics` a wait for the GPU
         note_scaler(getattr(self.precision_plugin, "scaler", None))
         super().pre_backward(closure_loss)
 
@@ -370,7 +374,8 @@ class RobustRanks(Base):
 
     def _dump_with_stream_starts(self, dump: Method, *args: Any, **kwargs: Any) -> Any:
         checkpoint = dump(*args, **kwargs)
-        store_starts(checkpoint, self._stream_starts)
+        if any(self._stream_starts):
+            checkpoint[STARTS_KEY] = list(self._stream_starts)
         return checkpoint
 
     def _compare_and_end_fit(self, end_fit: Method) -> Any:

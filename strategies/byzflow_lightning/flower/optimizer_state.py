@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from byzflow.errors import SpecError
+from byzflow_lightning.packages import Callback
 
 
 def save_optimizer_states(optimizers: Sequence[Optimizer]) -> ArrayRecord:
@@ -30,12 +31,17 @@ def save_optimizer_states(optimizers: Sequence[Optimizer]) -> ArrayRecord:
     return ArrayRecord(arrays)
 
 
-def load_optimizer_states(record: ArrayRecord, optimizers: Sequence[Optimizer]) -> None:
+class LoadOptimizers(Callback):
     """Load a state that `save_optimizer_states` returned. Learning rates and other settings do not change."""
-    states: list[dict[int, dict[str, Any]]] = [{} for _ in optimizers]
-    for key, value in record.to_torch_state_dict().items():
-        k, parameter, kind, name = key.split("/", 3)
-        state = states[int(k)].setdefault(int(parameter), {})
-        state[name] = value if kind == "tensor" else value.item()
-    for optimizer, restored in zip(optimizers, states, strict=True):
-        optimizer.load_state_dict({**optimizer.state_dict(), "state": restored})
+
+    def __init__(self, record: ArrayRecord) -> None:
+        self.record = record
+
+    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+        states: list[dict[int, dict[str, Any]]] = [{} for _ in trainer.optimizers]
+        for key, value in self.record.to_torch_state_dict().items():
+            k, parameter, kind, name = key.split("/", 3)
+            state = states[int(k)].setdefault(int(parameter), {})
+            state[name] = value if kind == "tensor" else value.item()
+        for optimizer, restored in zip(trainer.optimizers, states, strict=True):
+            optimizer.load_state_dict({**optimizer.state_dict(), "state": restored})

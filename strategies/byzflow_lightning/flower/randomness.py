@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from copy import copy
 from functools import partial
 from typing import Any
@@ -13,6 +12,7 @@ from torch.utils.data import DataLoader
 from byzflow.learning.randomness import randomize_generator, randomize_global_rngs, randomize_own_generators
 from byzflow_lightning.ddp.hooks import Method, wrap_method
 from byzflow_lightning.packages import Callback
+from byzflow_lightning.reducer.samplers import start_seeded_worker
 
 
 class PrivateRandomness(Callback):
@@ -40,7 +40,8 @@ class PrivateRandomness(Callback):
             self._generators += [g for g in generators if isinstance(g, torch.Generator) and g.device.type == "cpu"]
             if loader.num_workers:
                 loader = copy(loader)  # the program may keep its loader for the next round
-                loader.worker_init_fn = partial(_start_worker, loader.worker_init_fn)
+                # A worker's own seed has only 32 bits, and the program's `worker_init_fn` may set a fixed one.
+                loader.worker_init_fn = partial(start_seeded_worker, loader.worker_init_fn, randomize_global_rngs)
         self._randomize()
         return process_loader(loader)
 
@@ -58,10 +59,3 @@ class PrivateRandomness(Callback):
         randomize_global_rngs()
         for generator in self._generators:
             randomize_generator(generator)
-
-
-def _start_worker(initialize: Callable[[int], None] | None, worker_id: int) -> None:
-    """A worker's own seed has only 32 bits, and the program's `worker_init_fn` may set a fixed one."""
-    if initialize is not None:
-        initialize(worker_id)
-    randomize_global_rngs()

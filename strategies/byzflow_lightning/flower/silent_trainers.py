@@ -7,7 +7,7 @@ import inspect
 import logging
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from difflib import get_close_matches
 from importlib import import_module
 from types import ModuleType
@@ -105,18 +105,13 @@ def _make_discarding_logger(lightning: ModuleType, folder: str) -> Any:
 @contextmanager
 def silence() -> Iterator[None]:
     """Silence Lightning's messages and warnings, except for errors."""
-    loggers = [logging.getLogger(name) for name in LOGGER_NAMES]
-    levels = [logger.level for logger in loggers]
-    for logger in loggers:
-        logger.setLevel(logging.ERROR)
-    try:
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", module=r"(pytorch_)?lightning")
-            warnings.filterwarnings("ignore", message=".*LeafSpec")
-            yield
-    finally:
-        for logger, level in zip(loggers, levels, strict=True):
-            logger.setLevel(level)
+    with ExitStack() as stack, warnings.catch_warnings():
+        for logger in map(logging.getLogger, LOGGER_NAMES):
+            stack.callback(logger.setLevel, logger.level)
+            logger.setLevel(logging.ERROR)
+        warnings.filterwarnings("ignore", module=r"(pytorch_)?lightning")
+        warnings.filterwarnings("ignore", message=".*LeafSpec")
+        yield
 
 
 @contextmanager

@@ -50,9 +50,14 @@ def describe_training_loaders(loaders: Sequence[Any]) -> Numbers:
 
 
 def are_exchangeable(descriptions: Sequence[Numbers], f: int) -> bool:
-    """Return whether the ranks draw alike from one dataset. A smaller batch has larger gradients, and is no fault."""
+    """Return whether all but f ranks share one dataset. A smaller batch has larger gradients, and is no fault."""
     batch_sizes = {description[BATCH_SIZES] for description in descriptions if BATCH_SIZES in description}
-    return len(batch_sizes) == 1 and share_datasets(descriptions, f)
+    differing = {rank for rank, description in enumerate(descriptions) if not description}
+    for key in set().union(*descriptions):
+        values = {rank: description[key] for rank, description in enumerate(descriptions) if key in description}
+        ((most_common, _),) = Counter(values.values()).most_common(1)
+        differing.update(rank for rank, value in values.items() if value != most_common)
+    return len(batch_sizes) == 1 and len(differing) <= f
 
 
 def describe_datasets(loaders: Sequence[Any]) -> Numbers:
@@ -70,16 +75,6 @@ def describe_datasets(loaders: Sequence[Any]) -> Numbers:
             if checksum == repeated:  # else the field is random in a way that no seed controls
                 description[f"{index} field {field}"] = checksum
     return description
-
-
-def share_datasets(descriptions: Sequence[Numbers], f: int) -> bool:
-    """Return whether at most f ranks have no description, or differ from the most common one."""
-    differing = {rank for rank, description in enumerate(descriptions) if not description}
-    for key in set().union(*descriptions):
-        values = {rank: description[key] for rank, description in enumerate(descriptions) if key in description}
-        ((most_common, _),) = Counter(values.values()).most_common(1)
-        differing.update(rank for rank, value in values.items() if value != most_common)
-    return len(differing) <= f
 
 
 def list_shuffle_seeds(loaders: Sequence[Any]) -> set[tuple[int, int]]:
@@ -143,7 +138,7 @@ def _hash_samples(loader: Any) -> list[int]:
         if not all(isinstance(iterator, io.IOBase) for iterator in snapshot.iterators):
             return []  # a sample may come from a stream, and the training would miss it
         _seed_generators()
-        start_worker = partial(_start_seeded_worker, loader.worker_init_fn)
+        start_worker = partial(start_seeded_worker, loader.worker_init_fn, _seed_generators)
         indices = _choose_indices(loader)
         options: dict[str, Any] = {"batch_sampler": [indices], "worker_init_fn": start_worker}
         if loader.num_workers:
@@ -173,10 +168,10 @@ def _choose_indices(loader: Any) -> list[Any]:
     return [indices[place] for place in places.tolist()]
 
 
-def _start_seeded_worker(start_worker: Callable[[int], None] | None, worker: int) -> None:
+def start_seeded_worker(start_worker: Callable[[int], None] | None, set_seeds: Callable[[], None], worker: int) -> None:
     if start_worker is not None:
         start_worker(worker)
-    _seed_generators()
+    set_seeds()
 
 
 def _seed_generators() -> None:

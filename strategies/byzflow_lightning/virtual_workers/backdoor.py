@@ -76,7 +76,10 @@ class Trigger:
 
     def poison(self, batch: Any) -> tuple[Tensor, Tensor]:
         """Return an attacker's batch. Raises SpecError for a batch that is not a pair of tensors."""
-        x, y = _unpack_pair(batch)
+        if not _is_pair(batch):
+            problem = "backdoor needs batches (x, y) of two tensors"
+            raise SpecError(f"{problem}: for others, pass poison=, a function of the batch")
+        x, y = batch
         self._max_value = max(self._max_value, float(x.max()))
         if not isinstance(self._attack, PoisoningAttack):
             return self._attack.poisoned(x, y, self._max_value)
@@ -127,9 +130,3 @@ def make_trigger(attack: Attack | None, poison: Callable[[Any], Any] | None) -> 
 
 def _is_pair(batch: Any) -> bool:
     return isinstance(batch, list | tuple) and len(batch) == 2 and all(isinstance(part, Tensor) for part in batch)
-
-
-def _unpack_pair(batch: Any) -> tuple[Tensor, Tensor]:
-    if _is_pair(batch):
-        return batch[0], batch[1]
-    raise SpecError("backdoor needs batches (x, y) of two tensors: for others, pass poison=, a function of the batch")

@@ -63,7 +63,7 @@ class WorkerMonitor(ReductionMonitor):
         self._audit = None
         self._idle = idle
         self.fault_log.step = step
-        self._judge_reduction(tuple(self.ranks), Reduction(audit, None, may_overflow=has_loss_scale), "")
+        self.end_reduction(Reduction(audit, None, may_overflow=has_loss_scale), "")
         self._record.add(audit)
 
     def state_dict(self) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -29,15 +29,11 @@ def compute_gradients(loss: Tensor, parameters: Mapping[str, nn.Parameter], scal
     with torch.autocast(loss.device.type, enabled=False):
         scaled_loss = loss if scaler is None else scaler.scale(loss)
         grads = torch.autograd.grad(scaled_loss, list(parameters.values()), allow_unused=True)
-        scale = None if scaler is None else scaler.get_scale()
-        return {
-            name: None if grad is None else _remove_scale(grad.to_dense(), scale)
-            for name, grad in zip(parameters, grads, strict=True)
-        }
-
-
-def _remove_scale(grad: Tensor, scale: float | None) -> Tensor:
-    return grad if scale is None else grad.to(get_accumulation_dtype(grad)).mul(1.0 / scale)
+        dense = [None if grad is None else grad.to_dense() for grad in grads]
+        if scaler is not None:
+            factor = 1.0 / scaler.get_scale()
+            dense = [None if grad is None else grad.to(get_accumulation_dtype(grad)).mul(factor) for grad in dense]
+        return dict(zip(parameters, dense, strict=True))
 
 
 def get_accumulation_dtype(tensor: Tensor) -> torch.dtype:
@@ -78,12 +74,10 @@ def preserve_buffers(module: nn.Module) -> Iterator[None]:
 @contextmanager
 def preserve_training_modes(module: nn.Module) -> Iterator[None]:
     """Restore the mode of each layer at the end of the block. A Trainer leaves frozen layers in evaluation mode."""
-    modes = [(layer, layer.training) for layer in module.modules()]
-    try:
+    with ExitStack() as stack:
+        for layer in module.modules():
+            stack.callback(setattr, layer, "training", layer.training)
         yield
-    finally:
-        for layer, was_training in modes:
-            layer.training = was_training
 
 
 class WorkerLogs:

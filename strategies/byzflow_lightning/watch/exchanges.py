@@ -40,7 +40,7 @@ class ExchangeQueue:
 
     def __init__(self, ranks: list[int], fault_log: FaultLog) -> None:
         self._ranks, self._fault_log = ranks, fault_log
-        self.comparison, self._statistics = Comparison(len(ranks)), RankStatistics(len(ranks))
+        self.comparison, self.statistics = Comparison(len(ranks)), RankStatistics(len(ranks))
         self.suspects: dict[int, str] = {}
         self.pending: deque[Exchange] = deque()
 
@@ -48,7 +48,7 @@ class ExchangeQueue:
         """Judge the exchanges that have arrived. Wait for more while over `max_pending` are left."""
         while self.pending and (len(self.pending) > max_pending or self.pending[0].rows.has_arrived()):
             step, rows, sizes, has_scale = self.pending.popleft()
-            findings = find_faults(self._statistics, self.comparison, rows.read(), sizes, has_scale)
+            findings = find_faults(self.statistics, self.comparison, rows.read(), sizes, has_scale)
             for rank, kind, evidence, advice in findings:
                 if kind in LASTING_DIFFERENCES and not self.exchangeable:
                     self._fault_log.report(self._ranks[rank], DIFFERS, evidence, CHECK_OWN_DATA, step=step)
@@ -67,10 +67,6 @@ class ExchangeQueue:
             self._jumped_ranks |= {rank}
         if kind != "steady difference" or rank not in self.suspects:  # which says least
             self.suspects[rank] = reason
-
-    def list_waiting_jumps(self) -> dict[int, str]:
-        """Return the evidence of each jump that is not reported yet, because the ranks were compared too briefly."""
-        return {finding.rank: finding.evidence for finding in self._statistics.list_waiting_jumps()}
 
     def judge_before_exit(self) -> None:
         """Judge those that arrive soon. After an error, another rank may never send its part."""

@@ -216,13 +216,8 @@ class FailureHandler:
             self.collectives.has_left_others = True
             raise self._error
         self.own.cause = format_error(error)
-        self._print_error(error)
-
-    def _print_error(self, error: Exception) -> None:
-        """Log the 1st, 2nd, 4th and so on error of each type, before this rank waits for others that may never come.
-
-        Rank 0 reports each error later.
-        """
+        # Log the 1st, 2nd, 4th and so on error of each type, before this rank waits for others that may never come.
+        # Rank 0 reports each error later.
         if self._log_backoff.should_log(type(error).__qualname__):
             log.warning("rank %d skips a step after %s", self._strategy.global_rank, format_error(error))
 

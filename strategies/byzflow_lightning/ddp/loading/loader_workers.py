@@ -12,7 +12,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -99,14 +99,11 @@ class WorkerWatch:
     @contextmanager
     def watch_new_workers(self) -> Iterator[None]:
         """Watch the workers that run after the block. New ones inherit a mask for SLURM's signal to requeue."""
-        earlier_mask = None
-        if self._requeue_signal is not None:
-            earlier_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [self._requeue_signal])
-        try:
+        with ExitStack() as stack:
+            if self._requeue_signal is not None:
+                earlier_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [self._requeue_signal])
+                stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, earlier_mask)
             yield
-        finally:
-            if earlier_mask is not None:
-                signal.pthread_sigmask(signal.SIG_SETMASK, earlier_mask)
         for worker in multiprocessing.active_children():
             self._deaths.setdefault(worker, "")
 

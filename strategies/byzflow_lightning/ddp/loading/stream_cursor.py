@@ -13,7 +13,7 @@ from byzflow_lightning.ddp.hooks import do_nothing
 from byzflow_lightning.ddp.loading.loaders import MissingBatch
 
 log = getLogger("byzflow_lightning")
-KEY = "byzflow_stream_starts"
+STARTS_KEY = "byzflow_stream_starts"
 
 
 class StreamCursor:
@@ -79,14 +79,9 @@ class StreamCursor:
         self.has_ended = True
 
 
-def store_starts(checkpoint: dict[str, Any], starts: Sequence[int]) -> None:
-    if any(starts):
-        checkpoint[KEY] = list(starts)
-
-
 def read_start(checkpoint: dict[str, Any]) -> int:
     """Return this rank's place in a checkpoint. Lightning itself restores a stateful loader to the place of rank 0."""
-    starts = checkpoint.get(KEY, ())
+    starts = checkpoint.get(STARTS_KEY, ())
     if len(starts) != dist.get_world_size() or "loops" not in checkpoint:
         return 0
     is_stateful = checkpoint["loops"]["fit_loop"]["state_dict"].get("combined_loader")

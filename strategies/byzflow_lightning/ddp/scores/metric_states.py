@@ -19,6 +19,7 @@ import numpy as np
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from byzflow.common.private_names import check_private_names
 from byzflow.common.torch_internals import get_children
 from byzflow_lightning import internals
 from byzflow_lightning.batches import iter_leaves
@@ -33,7 +34,6 @@ from byzflow_lightning.ddp.scores.metric_tensors import (
     encode_state,
     flatten_result,
     get_state,
-    has_score,
     is_finite,
     is_total,
 )
@@ -175,7 +175,8 @@ class MetricStates:
 
     def _compute_alone(self, metric: Any, compute: Callable[[], Any]) -> Any:
         """Return the result as if each rank had this one's samples."""
-        is_ranking = has_score(metric) and internals.list_growing_entries(metric)  # copies would only cost time
+        has_score = metric.higher_is_better is not None or isinstance(metric, sys.modules["torchmetrics"].MeanMetric)
+        is_ranking = has_score and internals.list_growing_entries(metric)  # copies would only cost time
         if is_ranking or not internals.is_synced_on_compute(metric):
             return internals.compute_without_sync(metric, compute, internals.count_updates(metric))
         return compute_merged(metric, compute, self.agreement.group.size() * [get_state(metric)])
@@ -230,7 +231,7 @@ def _list_metrics(module: nn.Module) -> list[tuple[str, Any]]:
     metrics = []
     for name, metric in module.named_modules():
         if isinstance(metric, metric_class) and not isinstance(metric, wrapper_class):
-            internals.check_torchmetrics()
+            check_private_names(internals.TORCHMETRICS_NAMES)
             if internals.get_reductions(metric):
                 metrics.append((name, metric))
     return metrics

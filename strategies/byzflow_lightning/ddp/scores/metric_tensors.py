@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from itertools import zip_longest
 from typing import Any
@@ -21,10 +20,6 @@ EncodedTensor = tuple[str, list[int], bytes]
 SCORE_TOLERANCE = 1e-3
 # Twice the samples change a total by more than this share, and a score with a bias correction by less.
 MIN_TOTAL_GROWTH = 0.05
-
-
-def has_score(metric: Any) -> bool:
-    return metric.higher_is_better is not None or isinstance(metric, sys.modules["torchmetrics"].MeanMetric)
 
 
 def _get_reduction_name(metric: Any, key: str) -> str:

@@ -22,18 +22,15 @@ class PooledValues:
         self._trainer = trainer
         self._f = f
         self._min_equal_ranks = max(n - f, 2 * f + 1)  # so that f ranks cannot end the run
-        self._communicating_stages: set[str] = set()
+        self._communicating_stages: set[bool] = set()  # True stands for the training, and False for an evaluation
         self._first_values: dict[str, float] = {}
         self._own_names: set[str] = set()  # of the values that have differed between the ranks
 
     def note_collective(self) -> None:
-        self._communicating_stages.add(self._get_stage())
+        self._communicating_stages.add(self._trainer.training)
 
     def has_communicated(self) -> bool:
-        return self.is_sharded or self._get_stage() in self._communicating_stages
-
-    def _get_stage(self) -> str:
-        return "training" if self._trainer.training else "evaluation"
+        return self.is_sharded or self._trainer.training in self._communicating_stages
 
     def check_values(self, name: str, values: Collection[float], num_communicating: int) -> None:
         """Raise SpecError if the ranks' finite values of a name are pooled. All ranks have the same arguments."""

@@ -27,6 +27,7 @@ from byzflow_lightning.ddp.stalls.member import Member
 from byzflow_lightning.ddp.stalls.reports import Reporter
 from byzflow_lightning.ddp.stalls.stacks import find_missing_ranks
 from byzflow_lightning.ddp.stalls.store import Outcome, start_thread
+from byzflow_lightning.reducer.faults.fault_log import list_hosts
 
 log = getLogger("byzflow_lightning")
 REPORT_AFTER_S = 120.0  # most compilations and checkpoints take less
@@ -139,11 +140,9 @@ class Judge:
         if self._is_acting():
             member.ask("exit", skipped=range(len(member.posts)))
         else:  # a launcher kills all ranks after the first exit, also one that still saves
-            member.wait_until(self._may_exit, member.answer_s + self._save_s)
+            timeout_s = member.answer_s + self._save_s
+            member.wait_until(lambda: member.status.request == "exit" or member.client.has_failed, timeout_s)
         return Phase.EXITING
-
-    def _may_exit(self) -> bool:
-        return self._member.status.request == "exit" or self._member.client.has_failed
 
     def _hand_over(self) -> None:
         """Tell all ranks how this one leaves, since the store may end with it."""
@@ -180,7 +179,7 @@ class Judge:
         member = self._member
         if not member.is_isolated or member.rank == 0:
             return member.status.judge == member.rank
-        hosts = self._reporter.list_hosts()
+        hosts = list_hosts(self._reporter.fault_log)
         unfit = self._last_step.list_unfit_ranks()
         others = sorted(hosts.keys() - {0}, key=lambda rank: (rank in unfit, rank))
         elsewhere = [rank for rank in others if hosts[rank] != hosts[0]]

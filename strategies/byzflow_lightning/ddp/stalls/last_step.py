@@ -140,7 +140,7 @@ class LastStep:
 
     def _run_batch(self, advance: Method, *args: Any) -> None:
         self._loader_states = []
-        if internals.get_prefetched_batches(self._trainer):
+        if getattr(internals.get_train_fetcher(self._trainer), "batches", None):  # read ahead, unless the step fetches
             self._loader_states = deepcopy(internals.get_loader_states(self._trainer))
         step = self._trainer.global_step
         advance(*args)

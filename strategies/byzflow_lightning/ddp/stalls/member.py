@@ -145,13 +145,10 @@ class Member:
     def end_request(self) -> None:
         self.status = replace(self.status, request="")
 
-    def wait_until(self, is_done: Callable[[], bool], timeout_s: float) -> bool:
-        """Run beats, at first in quick succession. Return whether the condition holds within the timeout."""
+    def wait_until(self, is_done: Callable[[], bool], timeout_s: float) -> None:
+        """Run beats, at first in quick succession, until the condition holds or the timeout has passed."""
         deadline = self.clock_s + timeout_s
         pause_s = MIN_POLL_S
-        while not is_done():
-            if self.clock_s >= deadline:
-                return False
+        while not is_done() and self.clock_s < deadline:
             self.run_beat(pause_s)
             pause_s = min(1.5 * pause_s, self.beat_s / 4)
-        return True

@@ -25,13 +25,10 @@ class Reporter:
 
     def __init__(self, member: Member, fault_log: faults.FaultLog, fault_file: Path) -> None:
         self._member = member
-        self._fault_log = fault_log
+        self.fault_log = fault_log
         self._fault_file = fault_file
         self._stack_file = fault_file.with_name(FILE_NAME)
         self._slow_ranks = SlowRanks(partial(faults.describe_rank, fault_log))
-
-    def list_hosts(self) -> dict[int, str]:
-        return faults.list_hosts(self._fault_log)
 
     def compare_speeds(self) -> None:
         posts = self._member.posts
@@ -41,12 +38,12 @@ class Reporter:
         self._slow_ranks.add_posts({rank: post.windows for rank, post in posts.items()})
         for rank in sorted(self._slow_ranks.delays.keys() - known)[:MAX_NAMES]:
             log.warning("%s", self._slow_ranks.delays[rank])
-        self._fault_log.training.delays = list(self._slow_ranks.delays.values())
+        self.fault_log.training.delays = list(self._slow_ranks.delays.values())
 
     def report(self, event: str, missing: dict[int, str], silent: list[int], is_final: bool) -> None:
         """Log an event with the evidence against each missing rank. If it `is_final`, these ranks get a fault."""
         member = self._member
-        findings = [f"{faults.describe_rank(self._fault_log, rank)}: {evidence}" for rank, evidence in missing.items()]
+        findings = [f"{faults.describe_rank(self.fault_log, rank)}: {evidence}" for rank, evidence in missing.items()]
         finding = f"because of {join_names(findings, MAX_NAMES)}"
         if not missing:
             summary = LOST_STORE if member.is_isolated else "no single rank is missing"
@@ -58,7 +55,7 @@ class Reporter:
             log.warning("%s The stacks are in %s", text, self._stack_file)
             if is_final:
                 for rank, evidence in missing.items():
-                    faults.report_lost_rank(self._fault_log, rank, evidence, self._fault_file)
+                    faults.report_lost_rank(self.fault_log, rank, evidence, self._fault_file)
             try:
                 self._stack_file.parent.mkdir(parents=True, exist_ok=True)
                 with self._stack_file.open("a", encoding="utf-8", errors="replace") as file:

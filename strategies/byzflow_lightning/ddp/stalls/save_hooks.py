@@ -34,7 +34,7 @@ class SaveHooks:
         with ExitStack() as stack:
             for owner in self._owners:
                 stack.enter_context(replace_method(owner, HOOK, do_nothing))
-            return internals.dump_checkpoint(self._trainer)
+            return internals.get_checkpoint_connector(self._trainer).dump_checkpoint(weights_only=False)
 
     def list_attributes(self) -> list[Attributes]:
         return [self._select_attributes(owner) for owner in self._owners]

@@ -64,10 +64,8 @@ class StepTimer:
     def enter_part(self, part: int) -> None:
         self.part = part
         self.progress += 1
-        if self._module is None:
-            self._marks.append((part, time.perf_counter()))
-        else:
-            self._marks.append((part, self._record_mark()))
+        mark = time.perf_counter() if self._module is None else self._record_mark()
+        self._marks.append((part, mark))
 
     def _record_mark(self) -> Any:
         assert self._module is not None

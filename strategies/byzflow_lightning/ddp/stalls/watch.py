@@ -58,9 +58,9 @@ class StallWatch:
         self._is_being_killed = False
         self._resume: resume.Resume | None = None
         if resume.KEY in (checkpoint := internals.get_loaded_checkpoint(trainer)):
-            self._resume = resume.Resume(trainer, checkpoint, self._note_progress)
+            self._resume = resume.Resume(trainer, checkpoint, self.note_progress)
         self._patches = Patches()
-        self._last_step = LastStep(trainer, list_unfit_ranks)
+        self.last_step = LastStep(trainer, list_unfit_ranks)
         self.timer = StepTimer(trainer.strategy.root_device)
         own_file = find_fault_file(fault_log)
         texts = [secrets.token_hex(8), str(own_file), identify_process(os.getpid())]
@@ -70,21 +70,14 @@ class StallWatch:
         rank, n = dist.get_rank(), len(claims)
         client = StoreClient(get_default_store(), f"byzflow/stalls/{nonce}", rank, n)
         local = LocalRanks([process for *_, process in claims])
-        self._member = Member(rank, n, client, self._make_post, self._last_step, local)
-        self.judge = Judge(self._member, self._last_step, Reporter(self._member, fault_log, fault_file))
+        self._member = Member(rank, n, client, self._make_post, self.last_step, local)
+        self.judge = Judge(self._member, self.last_step, Reporter(self._member, fault_log, fault_file))
         self._signals = SignalProbe()
         self._wrap_trainer()
         self._thread = start_thread(self.judge.run)
 
-    @property
-    def epoch_generators(self) -> resume.Generators:
-        return self._last_step.epoch_generators
-
-    def time_waits(self, owner: Any, name: str) -> None:
-        """Let the time in a method count as a wait for other ranks."""
-        self._time_inner_method(owner, name, WAIT)
-
-    def _time_inner_method(self, owner: Any, name: str, part: int) -> None:
+    def time_method(self, owner: Any, name: str, part: int = WAIT) -> None:
+        """Let the time in a method count for a part of the step: by default, as a wait for other ranks."""
         disable: Any = torch.compiler.disable  # with manual optimization, a compiled step calls this method
         self._patches.wrap_around(owner, name, disable(partial(self.timer.run_part, part)))
 
@@ -104,7 +97,7 @@ class StallWatch:
             return
         self._error = error
         if error is None:
-            self._note_progress()  # so a pause in the last hook is withdrawn
+            self.note_progress()  # so a pause in the last hook is withdrawn
         state = self._state = classify_ending(error)
         self.judge.note_departure("finished" if error is None else state)
         # A launcher now signals all ranks, and Lightning's handler would communicate.
@@ -121,17 +114,18 @@ class StallWatch:
             self._patches.close()
         if error is not None:
             self._prepare_exception_checkpoints()
-        self._last_step.forget()  # DDP's hook keeps this watch
+        self.last_step.forget()  # DDP's hook keeps this watch
 
     def _prepare_exception_checkpoints(self) -> None:
         """Let `OnExceptionCheckpoint` save only if all ranks take part. Otherwise the judge has chosen a rank."""
         outcome = self._member.status.outcome
         if outcome == "common error" or (not outcome and self._state == "stopped"):
-            self._last_step.prepare_joint_save(is_error=self._state == "error")
+            self.last_step.prepare_joint_save(is_error=self._state == "error")
         else:
             skip_exception_checkpoints(self._trainer)
 
-    def _note_progress(self) -> None:
+    def note_progress(self) -> None:
+        """Count work that no loop of the Trainer counts, such as a batch that is read only to skip it."""
         self.timer.progress += 1
 
     def _wrap_trainer(self) -> None:
@@ -139,7 +133,7 @@ class StallWatch:
         self._patches.wrap_around(trainer, internals.STAGE_METHOD, self._run_stage)
         self._patches.wrap_around(trainer.fit_loop.epoch_loop, "advance", self._run_batch)
         self._patches.wrap_around(trainer.strategy, "training_step", partial(self.timer.run_part, FORWARD))
-        self._time_inner_method(trainer.strategy, "backward", BACKWARD)
+        self.time_method(trainer.strategy, "backward", BACKWARD)
         if trainer.strategy.root_device.type != "cpu":
             disable: Any = torch.compiler.disable
             val_loop = trainer.fit_loop.epoch_loop.val_loop
@@ -169,7 +163,7 @@ class StallWatch:
         self._resume = None
         try:
             with (
-                self._last_step.remember_points(resumed),
+                self.last_step.remember_points(resumed),
                 nullcontext() if resumed is None else replace_method(loop, "run", partial(resumed.run, loop.run)),
             ):
                 result = run_stage()

@@ -112,7 +112,7 @@ class PausedFit:
         """Return Lightning's checkpoint, and the rest of the state that an exact continuation needs."""
         trainer, module = self.trainer, self.trainer.lightning_module
         with silence():
-            checkpoint = internals.dump_checkpoint(trainer)
+            checkpoint = internals.get_checkpoint_connector(trainer).dump_checkpoint(weights_only=False)
         checkpoint = {key: value for key, value in checkpoint.items() if not key.endswith("hyper_parameters")}
         checkpoint["lr_schedulers"] = [  # a new scheduler has its functions already
             {key: value for key, value in scheduler.items() if not callable(value)}

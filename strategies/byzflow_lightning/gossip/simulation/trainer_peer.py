@@ -131,7 +131,7 @@ class TrainerPeer(LearnerNode):
         """Return the number of samples in its data; 1 if the data has no length."""
         dataset = getattr(self._data, "dataset", None)
         if is_datamodule(self._data) or self._data is None:
-            dataset = getattr(internals.request_train_loader(self._fit.trainer), "dataset", None)
+            dataset = getattr(internals.get_data_source(self._fit.trainer.fit_loop).dataloader(), "dataset", None)
         return float(len(dataset)) if hasattr(dataset, "__len__") else 1.0  # type: ignore[arg-type]
 
     def loss_of(self, model: Tensor) -> float:

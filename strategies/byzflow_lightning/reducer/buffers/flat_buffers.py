@@ -46,7 +46,7 @@ class FlatBuffers:
             self.unrounded = torch.cat([unrounded.get(name, last[name]).double().flatten() for name in last])
         self._buffers: list[Any] = []
         self._copy: HostCopy | None = None
-        self._local = self.last
+        self.local = self.last
         self._staged: tuple[Tensor, list[Tensor]] | None = None  # a flat vector, and its views
 
     def start(self, buffers: dict[str, Any]) -> bool:
@@ -73,9 +73,9 @@ class FlatBuffers:
     def read_changes(self) -> bytes:
         """End the copy. Return one bit for each buffer: whether it has changed on this rank."""
         assert self._copy is not None
-        self._local = self._copy.read()
+        self.local = self._copy.read()
         self._copy = None
-        return np.packbits(self._compare(self._local, self.own)).tobytes()
+        return np.packbits(self._compare(self.local, self.own)).tobytes()
 
     def select_coordinates(self, changes: list[bytes]) -> NDArray[np.bool_] | slice | None:
         """Return the coordinates of all changed buffers, or None without a change.
@@ -100,14 +100,11 @@ class FlatBuffers:
 
     def is_finite(self) -> bool:
         """Return whether this rank's present values hold neither NaN nor Inf."""
-        return not self.dtype.is_floating_point or bool(self._local.sum(dtype=torch.float32).isfinite())
+        return not self.dtype.is_floating_point or bool(self.local.sum(dtype=torch.float32).isfinite())
 
     def read_bytes(self, coordinates: Any) -> Tensor:
         """Return this rank's present values at these coordinates, as bytes."""
-        return torch.from_numpy(_view_as_items(self._local)[coordinates].view(np.uint8))
-
-    def view_local_values(self) -> Tensors:
-        return self.view_by_name(self._local)
+        return torch.from_numpy(_view_as_items(self.local)[coordinates].view(np.uint8))
 
     def view_by_name(self, flat: Tensor) -> Tensors:
         parts = flat.split_with_sizes(self.sizes.tolist())
@@ -120,9 +117,9 @@ class FlatBuffers:
             self.unrounded.numpy()[coordinates] = values.numpy()
         _view_as_items(self.last)[coordinates] = _view_as_items(values.to(self.dtype))
         if self.unrounded is None:
-            _view_as_items(self.own)[:] = _view_as_items(self._local)
+            _view_as_items(self.own)[:] = _view_as_items(self.local)
         else:
-            self._overwrite(self._local)
+            self._overwrite(self.local)
 
     def has_unwritten_values(self) -> bool:
         return not is_bitwise_equal(self.own, self.last)

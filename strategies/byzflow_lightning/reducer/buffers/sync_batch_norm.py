@@ -94,11 +94,10 @@ def choose_min_local_batch_size(aggregator: Operator) -> float:
 
 def protect_sync_batch_norm(model: nn.Module, settings: SyncSettings) -> None:
     """Replace the forward pass of SyncBatchNorm while a model with one lives. So its copies are protected too."""
-    if not any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
+    layers = [module for module in model.modules() if isinstance(module, nn.SyncBatchNorm)]
+    if not layers:
         return
-    for module in model.modules():
-        if isinstance(module, nn.SyncBatchNorm):
-            _SETTINGS[module] = settings
+    _SETTINGS.update(dict.fromkeys(layers, settings))
     disable: Any = torch.compiler.disable
     nn.SyncBatchNorm.forward = disable(_run_layer)  # type: ignore[method-assign]
     if dist.get_rank() == 0:

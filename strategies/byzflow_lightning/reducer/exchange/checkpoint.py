@@ -29,7 +29,6 @@ STORED_HISTORY = "byzflow.history"  # no extra of a plugin can have this name
 class CheckpointStates:
     """The loaded states that no gradient buffer has taken yet. Saving includes them, so that none is lost."""
 
-    _aggregations: tuple[weakref.ref[BackwardAggregation], ...] = ()
     _devices: Sequence[str] = ()  # to which the states by sender belong
     _aggregator: Operator  # for which the states were loaded
 
@@ -37,19 +36,16 @@ class CheckpointStates:
         self.by_optimizer: list[Any] = []
         self.by_model: list[Any] = []  # for models whose optimizers the reducer never saw
         self._saved_aggregator = ""
+        self._aggregations = weakref.WeakKeyDictionary[BackwardAggregation, None]()  # a set that keeps its order
 
     def create_aggregation(self, aggregate: Callable[..., Aggregation], group: Any) -> BackwardAggregation:
         """Return an aggregation for a model's backward passes. Its states are loaded and saved while it lives."""
         aggregation = BackwardAggregation(aggregate, partial(self._pop_declared_state, group))
-        self._aggregations = tuple(map(weakref.ref, [*self._list_aggregations(), aggregation]))
+        self._aggregations[aggregation] = None
         return aggregation
 
-    def _list_aggregations(self) -> list[BackwardAggregation]:
-        aggregations = [reference() for reference in self._aggregations]
-        return [aggregation for aggregation in aggregations if aggregation is not None]
-
     def clear_backward_states(self) -> None:
-        for aggregation in self._list_aggregations():
+        for aggregation in self._aggregations:
             aggregation.states.clear()
 
     def make_state_dict(
@@ -57,7 +53,7 @@ class CheckpointStates:
     ) -> dict[str, Any]:
         by_optimizer: list[Mapping[str, Any]] = [buffer.state_dict() for buffer in optimizer_buffers]
         by_model = [buffer.state_dict() for buffer in model_buffers]
-        for aggregation in self._list_aggregations():
+        for aggregation in self._aggregations:
             if any(aggregation.states):
                 by_optimizer += aggregation.states
         by_optimizer = [_pack_state(aggregator, state) for state in (*by_optimizer, *self.by_optimizer)]

@@ -28,12 +28,6 @@ Aggregate = Callable[[Any], Aggregation]
 """A function from one row per rank to their aggregate. It must decide the same on every rank."""
 
 
-def compute_shard_size(d: int, n: int, rank: int) -> int:
-    """Return how many of d coordinates are in the shard of a rank. The last shards may be shorter, or empty."""
-    width = round_up_to_multiple(d, n) // n
-    return min(width, max(0, d - rank * width))
-
-
 class Shards:
     """The shards of one aggregation. Each rank of the group owns one, except for those in `excluded`."""
 
@@ -43,10 +37,11 @@ class Shards:
         self.is_even = len(self.owners) == group.size()
 
     def split(self, d: int) -> list[int]:
-        """Return how many of d coordinates each rank of the group owns."""
+        """Return how many of d coordinates each rank of the group owns. The last shards may be shorter, or empty."""
+        width = round_up_to_multiple(d, len(self.owners)) // len(self.owners)
         sizes = [0] * self.group.size()
         for place, owner in enumerate(self.owners):
-            sizes[owner] = compute_shard_size(d, len(self.owners), place)
+            sizes[owner] = min(width, max(0, d - place * width))
         return sizes
 
     def locate_shard(self, d: int) -> tuple[int, int]:
@@ -61,7 +56,8 @@ class Shards:
 
     def aggregate(self, aggregate: Aggregate, rows: Sequence[Any], sent: Sequence[Tensor]) -> Aggregation:
         """Aggregate this rank's shard of all gradients. `sent` is its own gradient, in flat parts."""
-        return aggregate(make_sharded_rows(rows, self.group))
+        local_rows = Rows.of(list(rows))
+        return aggregate(local_rows.shard(partial(sum_on_host, group=self.group, device=local_rows.layout.device)))
 
     def start_gather(self, flat: Tensor) -> list[Any]:
         """Start to fill a flat result with each owner's shard of it. Return the operations to await.
@@ -139,9 +135,3 @@ def aggregate_gathered(
     result = aggregate([dict(zip(names, grad.split_with_sizes(list(sizes)), strict=True)) for grad in gradients])
     torch.cat([result.value[name] for name in names], out=recv_buffer[:d])
     return result
-
-
-def make_sharded_rows(rows: Sequence[Any], group: dist.ProcessGroup) -> Rows:
-    """Return n pieces of gradients as `Rows` whose other coordinates are on the other ranks of the group."""
-    local_rows = Rows.of(list(rows))
-    return local_rows.shard(partial(sum_on_host, group=group, device=local_rows.layout.device))

@@ -21,7 +21,7 @@ def save_evidence(fault_log: FaultLog, record: Record) -> dict[str, Any]:
     training = fault_log.training
     coverage = training.replay_coverage
     return {
-        "devices": dict(training.loaded_devices or _identify_all_devices(fault_log)),
+        "devices": dict(training.loaded_devices or identify_devices(fault_log)),
         "step": fault_log.step,
         "first_step": training.resumed_step,
         "record": pack_record(count_training(fault_log, record)),
@@ -73,7 +73,7 @@ def fit_loaded_evidence(fault_log: FaultLog, excluded: Collection[int] = ()) -> 
     if saved is None:
         return
     training.loaded_devices = None
-    devices = _identify_all_devices(fault_log)
+    devices = identify_devices(fault_log)
     if saved.keys() != devices.keys():
         fault_log.training = Training(training.earlier_record)
         return
@@ -87,8 +87,3 @@ def fit_loaded_evidence(fault_log: FaultLog, excluded: Collection[int] = ()) -> 
     clear_ranks(training.loaded_record, cleared)
     changes = {fault.rank: fault for fault in training.faults if fault.kind in (EXCLUDED, RETURNED)}
     training.loaded_exclusions = {rank: fault for rank, fault in changes.items() if fault.kind == EXCLUDED}
-
-
-def _identify_all_devices(fault_log: FaultLog) -> dict[int, str]:
-    ranks = list(fault_log._places)
-    return dict(zip(ranks, identify_devices(fault_log, ranks), strict=True))

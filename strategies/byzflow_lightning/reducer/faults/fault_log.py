@@ -242,10 +242,9 @@ class FaultLog:
 
     def _publish_fault(self, fault: Fault, path: Path | None = None) -> None:
         log.warning("%s", fault.line())
-        if self.file is not None or self.trainer is not None:
-            self._append_to_file(fault, path or find_fault_file(self))
-
-    def _append_to_file(self, fault: Fault, path: Path) -> None:
+        if self.file is None and self.trainer is None:
+            return
+        path = path or find_fault_file(self)
         try:
             append_fault(path, fault)
             notice = f"see all faults with: byzflow audit {path}"
@@ -284,9 +283,9 @@ def count_unusual(fault_log: FaultLog) -> int:
     return len({rank for rank, kind in recent if kind in (DIFFERS, REPLAY_BITS)} - fault_log.training.suspects.keys())
 
 
-def identify_devices(fault_log: FaultLog, ranks: list[int]) -> list[str]:
+def identify_devices(fault_log: FaultLog) -> dict[int, str]:
     """Return each rank's GPU by its UUID, which outlasts other names and numbers; else its host and device."""
-    return [fault_log._uuids.get(rank) or " ".join(fault_log._places[rank]) for rank in ranks]
+    return {rank: fault_log._uuids.get(rank) or " ".join(place) for rank, place in fault_log._places.items()}
 
 
 def get_last_fault(fault_log: FaultLog) -> Fault | None:

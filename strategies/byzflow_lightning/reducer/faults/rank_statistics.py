@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Mapping
 from functools import cache
 from statistics import median_low
 from typing import Any, NamedTuple
@@ -98,8 +97,6 @@ class Streaks:
 class RankStatistics:
     """Compares n ranks in each step. Each method returns the faults that this step shows or confirms."""
 
-    _reported_jumps: Mapping[int, tuple[int, float]] = {}  # their number and their largest ratio, by rank
-
     def __init__(self, n: int, memory_steps: int = 1) -> None:
         self.n = n
         self._memory_steps = memory_steps
@@ -107,7 +104,7 @@ class RankStatistics:
         self._next_weighed_step = 0
         self._peak_ratios = np.zeros(n)  # to the median, without strong jumps
         self._waiting_jumps: dict[int, list[float]] = {}  # ratios, by rank
-        self._has_rare_samples = False
+        self._reported_jumps: dict[int, tuple[int, float]] = {}  # their number and their largest ratio, by rank
         self._largest_sizes: deque[float] = deque(maxlen=JUMP_HISTORY_STEPS)
         self._diverged_steps = 0  # that are left
         self._gross_steps = np.zeros(n, dtype=int)  # in a row
@@ -165,8 +162,8 @@ class RankStatistics:
         self._largest_sizes.append(float(sizes[is_known & ~is_jump].max()))
         self._gross_steps = np.where(ratios > GROSS_SIZE_RATIO, self._gross_steps + 1, 0)
         streaks = self._large.add_flags(ratios > MAX_SIZE_RATIO)
-        self._has_rare_samples = bool(median_low(self._peak_ratios) > GROSS_SIZE_RATIO)
-        chance = median_low(np.mean(self._large._flags, 0)) if self._has_rare_samples else 0  # of a large size
+        has_rare_samples = bool(median_low(self._peak_ratios) > GROSS_SIZE_RATIO)
+        chance = median_low(np.mean(self._large._flags, 0)) if has_rare_samples else 0  # of a large size
         is_gross = (self._gross_steps >= GROSS_WINDOW) & (chance**self._gross_steps < MAX_STREAK_PROBABILITY)
         streaks |= dict.fromkeys(list_ranks(is_gross), f"each of the last {GROSS_WINDOW}")
         jumps = {} if self._diverged_steps else self._confirm_jumps(ratios, is_jump, is_strong)
@@ -187,7 +184,7 @@ class RankStatistics:
 
         Return a finding of the kind RARE_SAMPLE for each rank whose jumps are taken back.
         """
-        reported = dict(self._reported_jumps)
+        reported = self._reported_jumps
         for rank, ratio in new_jumps.items():
             count, peak = reported.get(rank, (0, 0.0))
             reported[rank] = count + 1, max(peak, ratio)
@@ -198,19 +195,15 @@ class RankStatistics:
                 self._peak_ratios[rank] = max(self._peak_ratios[rank], peak)  # now also a strong one counts
                 evidence = "its jump was likely a rare sample, since other ranks have had such large gradients too"
                 findings.append(Finding(rank, RARE_SAMPLE, evidence, CHECK_RARE_SAMPLES))
-        self._reported_jumps = reported
         return findings
 
-    def list_waiting_jumps(self) -> list[Finding]:
-        """Return the jumps that no other rank has had so far, and that wait for more steps. This changes nothing."""
+    def list_waiting_jumps(self) -> dict[int, str]:
+        """Return the evidence of the jumps that no other rank has had so far, and that wait for more steps."""
         evidence = (
             "the size of its gradient was {:.3g} times the median in one step, and none of another rank came near"
         )
-        findings = []
-        for rank, ratios in self._waiting_jumps.items():
-            if not self._is_common(rank, max(ratios)):
-                findings.append(Finding(rank, "jump", evidence.format(max(ratios)), CHECK_BATCH_AND_DEVICE))
-        return findings
+        peaks = {rank: max(ratios) for rank, ratios in self._waiting_jumps.items()}
+        return {rank: evidence.format(peak) for rank, peak in peaks.items() if not self._is_common(rank, peak)}
 
     def _is_common(self, rank: int, ratio: float) -> bool:
         """Return whether enough other ranks have had a ratio above `ratio / COMPARABLE_RATIO`, so that it is no fault.

@@ -131,19 +131,16 @@ class AggregationEvidence:
 
 
 def join_evidence(distances: Tensor, parts: Tensor) -> Tensor:
-    """Return each gradient's distance and sketch as one row, from the parts of all n ranks, (n, k).
-
-    A row has the distance in its first column, and the sketch in all others.
-    """
+    """Return each gradient's distance and then its sketch as one row, from the parts of all n ranks, (n, k)."""
     n = len(distances)
     sketches = parts.view(n, n, -1).transpose(0, 1).flatten(1)
     return torch.cat([distances.double()[:, None], sketches.double()], 1)
 
 
 def find_faults(statistics: RankStatistics, audit: StepAudit, table: Tensor) -> list[Finding]:
-    """Return the faults of ranks that were not rejected, from `join_evidence`.
+    """Return the faults of ranks that were not rejected, from the `table` of `join_evidence`.
 
-    `table` is the result of that function. The step is added to `statistics`, and each rank has one finding at most.
+    The step is added to `statistics`, and each rank has one finding at most.
     """
     is_usable = np.ones(statistics.n, dtype=bool)
     is_usable[list(audit.rejected)] = False
@@ -240,7 +237,7 @@ class ReductionMonitor:
 
     def __init__(self, fault_log: FaultLog, exclude_ranks: Iterable[int], audit: bool) -> None:
         ranks = list(exclude_ranks) if isinstance(exclude_ranks, Iterable) else [None]
-        if not all(map(_is_rank, ranks)):
+        if not all(isinstance(rank, Integral) and not isinstance(rank, bool) and int(rank) >= 0 for rank in ranks):
             raise SpecError(f"exclude_ranks must be a list of ints >= 0, such as [3], got {exclude_ranks!r}")
         self.fault_log = fault_log
         self._should_audit = audit
@@ -367,12 +364,10 @@ class ReductionMonitor:
             self._evidence[sample.sketch.n].add_aggregation(sample.sketch, result, sample.layout.total is not None)
 
     def end_reduction(self, reduction: Reduction, own_cause: str) -> None:
-        """Report the faults of a reduction over a group or a mesh. Every rank must call this."""
-        self._judge_reduction(tuple(list_global_ranks(reduction.group)), reduction, own_cause)
-
-    def _judge_reduction(self, ranks: tuple[int, ...], reduction: Reduction, own_cause: str) -> None:
+        """Report the faults of a reduction over a group, a mesh or simulated ranks. Every rank must call this."""
         audit = reduction.audit
         group = reduction.group
+        ranks = tuple(self.ranks if group is None else list_global_ranks(group))
         if ranks not in self._statistics:
             self._statistics[ranks] = RankStatistics(len(ranks), self._memory_steps)
             if self._memory_steps == 1:  # with momentum, a cut gradient still counts in later steps
@@ -452,9 +447,10 @@ class ReductionMonitor:
             return []
         # The aggregator's reason stands for an excluded rank. Evidence from that time would outlast its return.
         audit = replace(audit, rejected=(*audit.rejected, *_find_rows(ranks, self._exclusions.ranks)))
-        findings = find_faults(self._statistics[ranks], audit, table)
-        self._warn_of_cuts(ranks, table, audit)
-        return findings
+        if ranks in self._cuts and (warning := self._cuts[ranks].add_step(table.numpy()[:, 1:], audit)):
+            del self._cuts[ranks]  # each group warns once of cuts to the gradients of rare samples
+            log.warning("step %d: %s", self.fault_log.step, warning)
+        return find_faults(self._statistics[ranks], audit, table)
 
     def _judge_histories(self, ranks: tuple[int, ...], audit: StepAudit, group: Any, source: object) -> list[Finding]:
         assert self._histories is not None
@@ -473,15 +469,6 @@ class ReductionMonitor:
             findings += self._clippings[key].find_differing_ranks(ranks, table)
         ignored = self._excluded.union(self._excluded_devices, self._exclusions.ranks)
         return [finding for finding in findings if ranks[finding.rank] not in ignored]
-
-    def _warn_of_cuts(self, ranks: tuple[int, ...], table: Tensor, audit: StepAudit) -> None:
-        """Warn once for each group if the aggregator keeps cutting the gradients of rare samples."""
-        if ranks not in self._cuts:
-            return
-        warning = self._cuts[ranks].add_step(table.numpy()[:, 1:], audit)
-        if warning:
-            del self._cuts[ranks]
-            log.warning("step %d: %s", self.fault_log.step, warning)
 
     def judge_statistics(self, buffers: BufferAgreement, audit: StepAudit) -> None:
         """Report the ranks whose running statistics stay far from those of the others. This does not communicate."""
@@ -537,15 +524,9 @@ def _find_rows(ranks: Iterable[int], selected: Container[int]) -> frozenset[int]
     return frozenset(row for row, rank in enumerate(ranks) if rank in selected)
 
 
-def _is_rank(value: Any) -> bool:
-    if isinstance(value, bool) or not isinstance(value, Integral):
-        return False
-    return int(value) >= 0
-
-
 def list_waiting_jumps(monitor: ReductionMonitor) -> dict[int, str]:
     """Return the evidence of each jump that is not reported yet, by global rank."""
     jumps: dict[int, str] = {}
     for ranks, statistics in monitor._statistics.items():
-        jumps |= {ranks[finding.rank]: finding.evidence for finding in statistics.list_waiting_jumps()}
+        jumps |= {ranks[row]: evidence for row, evidence in statistics.list_waiting_jumps().items()}
     return jumps

@@ -184,7 +184,7 @@ class OperationTrace(torch_internals.DispatchMode):  # type: ignore[no-untyped-c
             self._save_old_value(operator, tensor)
         arguments = {name: value for name, value in arguments.items() if name not in IGNORED_ARGUMENTS}
         inputs = [value for value in arguments.values() if isinstance(value, Tensor)]
-        is_compared = is_wanted and all(map(_is_comparable, inputs))
+        is_compared = is_wanted and all(_is_dense(x) and not (x.is_complex() or x.is_meta) for x in inputs)
         self.has_attention_dropout |= bool(arguments.get("dropout_p"))
         if arguments.get("dropout_p") or arguments.get("rounding_mode"):
             is_compared = False
@@ -379,10 +379,6 @@ def _make_weights(device: torch.device) -> Tensor:
 def _is_dense(tensor: Tensor) -> bool:
     is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
     return is_plain and not tensor.is_nested
-
-
-def _is_comparable(tensor: Tensor) -> bool:
-    return _is_dense(tensor) and not (tensor.is_complex() or tensor.is_meta)
 
 
 def _iter_tensors(value: Any) -> Iterator[Tensor]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -70,23 +70,15 @@ class Replay:
             trace.begin_call(call.name, module, tensors)
             # A cache would keep casts of the stand-ins until the training's own autocast ends.
             autocast = torch.autocast(device_type, autocast_dtype, autocast_dtype is not None, cache_enabled=False)
-            with _use_default_dtype(DTYPES[call.default_dtype]), trace:
+            with ExitStack() as stack, trace:
+                # Lightning sets the default dtype for the step alone, with a precision such as "bf16-true".
+                stack.callback(torch.set_default_dtype, torch.get_default_dtype())
+                torch.set_default_dtype(DTYPES[call.default_dtype])
                 with autocast, torch.set_grad_enabled(call.has_gradients):
                     outputs = Inputs(module(*args, **kwargs)).tensors
                 trace.is_backward = True
                 with torch.autocast(device_type, enabled=False):
                     _run_backward([output for output in outputs if output.requires_grad], leaves)
-
-
-@contextmanager
-def _use_default_dtype(dtype: torch.dtype) -> Iterator[None]:
-    """Lightning sets it for the step alone, with a precision such as "bf16-true"."""
-    previous = torch.get_default_dtype()
-    torch.set_default_dtype(dtype)
-    try:
-        yield
-    finally:
-        torch.set_default_dtype(previous)
 
 
 def _replace_buffers(module: nn.Module, buffers: dict[str, Tensor]) -> None:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from itertools import compress
 from logging import getLogger
 from statistics import median_low
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -40,6 +40,7 @@ from byzflow_lightning.reducer.replay.passes import Replay
 from byzflow_lightning.reducer.replay.seeded_products import PrecisionRecorder, SeededProducts
 
 log = getLogger("byzflow_lightning")
+AnyReplay = Replay | SeededProducts
 Tables = dict[int, NDArray[Any]]  # the aligned rows of each reference
 KIND = "replay"
 MAX_REFERENCES = 7  # ranks with which each rank compares itself; they take turns
@@ -69,11 +70,6 @@ class Outcome(msgspec.Struct, array_like=True):
     @property
     def is_compared(self) -> bool:
         return self.forward + self.backward > 0
-
-
-class _References(NamedTuple):
-    sizes: dict[int, int]  # the number of rows of each, by its rank in the group
-    voters: list[int]  # the other ones with this rank's device model
 
 
 class ReplayLog:
@@ -221,7 +217,7 @@ class ReplayCheck:
         """Replay the calls of the next rank that has some, and report. Return False if no rank has any."""
         n = len(self._ranks)
         order = [(self._turn + k) % n for k in range(n)]
-        replay: Replay | SeededProducts | None
+        replay: AnyReplay | None
         if isinstance(self._recorder, PrecisionRecorder):
             dtypes = self._recorder.pop_dtypes()
             self._coverage.seeded_dtypes.update(str(dtype).removeprefix("torch.") for dtype in dtypes)
@@ -247,7 +243,7 @@ class ReplayCheck:
         self._report_outcomes(outcomes)
         return True
 
-    def _compare_ranks(self, replay: Replay | SeededProducts, rows: list[int]) -> list[Outcome]:
+    def _compare_ranks(self, replay: AnyReplay, rows: list[int]) -> list[Outcome]:
         record = replay.run(self._device, self._compares_all)
         record.rows["varies"] = [place in self._varying_places for place in record.places]
         self._coverage.has_attention_dropout |= record.has_attention_dropout
@@ -258,14 +254,15 @@ class ReplayCheck:
         if not any(counts) and not any(errors):
             reason = "its modules ran no product, convolution, normalization or attention"
             self._log.log_once("no operations", f"a replay compared nothing, because {reason}; move these into one")
-        sizes = _limit_sizes([counts[row] for row in rows], MIN_LIMIT_BYTES // ROW.itemsize)
+        limited = _limit_sizes([counts[row] for row in rows], MIN_LIMIT_BYTES // ROW.itemsize)
+        sizes = dict(zip(rows, limited, strict=True))  # the number of rows of each reference, by its rank in the group
+        # The other references with this rank's device model
         voters = [row for row in rows if models[row] == model and row != self._group.rank()]
-        references = _References(dict(zip(rows, sizes, strict=True)), voters)
         gains = np.array([self._gains.get(place, 1.0) for place in record.places])
-        tables = self._share_rows(record, references.sizes)
+        tables = self._share_rows(record, sizes)
         outcomes = self._exchange_outcomes(self._judge_record(record, tables, voters, gains))
         if any(outcome.needs_repetition for outcome in outcomes):
-            outcomes = self._exchange_outcomes(self._judge_again(replay, record, references))
+            outcomes = self._exchange_outcomes(self._judge_again(replay, record, sizes, voters))
         return outcomes
 
     def _share_calls(self, own_calls: dict[str, OwnCall], order: list[int]) -> Replay | None:
@@ -334,18 +331,18 @@ class ReplayCheck:
         direction = "backward" if operation.is_backward else "forward"
         return f"first in layer {self._name_layer(operation.layer)} ({operation.name}, {direction}), {size}"
 
-    def _judge_again(self, replay: Replay | SeededProducts, record: Record, references: _References) -> Outcome:
+    def _judge_again(self, replay: AnyReplay, record: Record, sizes: dict[int, int], voters: list[int]) -> Outcome:
         """Run again to see which bits repeat and how sensitive results are to rounding. Judge the first run by that."""
         repeated = record.align_rows(replay.run(self._device, self._compares_all, measures_sensitivity=True).rows)
         record.rows["sensitivity"] = repeated["sensitivity"]
         record.rows["varies"] |= record.rows["digest"] != repeated["digest"]
         self._varying_places.update(compress(record.places, record.rows["varies"]))
-        tables = self._share_rows(record, references.sizes)
-        vote = record.vote_on_bits([tables[voter] for voter in references.voters])
+        tables = self._share_rows(record, sizes)
+        vote = record.vote_on_bits([tables[voter] for voter in voters])
         self._unusual_places.update(compress(record.places, vote.is_lost))
         gains = compute_gains(list(tables.values()))
         self._gains = {place: gain for place, gain in zip(record.places, gains.tolist(), strict=True) if gain > 1}
-        outcome = self._judge_record(record, tables, references.voters, gains)
+        outcome = self._judge_record(record, tables, voters, gains)
         outcome.differs_from_itself = bool(record.compare(repeated, gains).differs.any())
         return outcome
 

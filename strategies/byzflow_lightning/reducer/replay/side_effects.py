@@ -8,7 +8,7 @@ from argparse import Namespace
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache, partial
+from functools import partial
 from inspect import unwrap
 from operator import is_not
 from types import FunctionType, ModuleType, SimpleNamespace
@@ -28,6 +28,7 @@ MAX_SEARCHED_ITEMS = 1000  # a longer container holds data, such as a vocabulary
 MAX_ARRAY_BYTES = 1 << 20
 FRAMEWORKS = {"torch", "numpy", "lightning", "pytorch_lightning", "byzflow", "byzflow_lightning"}
 LAYER_HOOKS = ("torch.nn.utils", "torch.ao")  # these compute a layer's weights; other hooks belong to the training
+BASE_ATTRIBUTES = frozenset([*vars(nn.Module()), torch_internals.TRAINER_ATTRIBUTE])
 ATOMS = (bool, int, float, str, type(None), Tensor, type, ModuleType, FunctionType)
 
 
@@ -167,7 +168,7 @@ class Snapshot:
             self._stack.callback(_restore_dict, table, dict(table))
         for child in module.children():
             self.add_value(child, 0)
-        for name in attributes.keys() - _list_base_attributes():
+        for name in attributes.keys() - BASE_ATTRIBUTES:
             self.add_value(attributes[name], 1)
         if id(type(module)) not in self._seen:
             self._seen[id(type(module))] = type(module)
@@ -205,11 +206,6 @@ class Snapshot:
         elif not isinstance(generator, random.SystemRandom):
             self._stack.callback(generator.setstate, generator.getstate())
             generator.seed(self._seed)
-
-
-@cache
-def _list_base_attributes() -> frozenset[str]:
-    return frozenset([*vars(nn.Module()), torch_internals.TRAINER_ATTRIBUTE])
 
 
 def _is_user_class(kind: type) -> bool:

@@ -251,21 +251,16 @@ def create_replica_checks(
     if every is None:
         return []
     model = unwrap_fabric_module(model)
-    if (sharded := _find_sharded_copies(model)) is None:
-        copies = [_find_ddp_copies(ddp, module) for ddp, module in find_ddp_modules(model)]
-    else:
-        copies = sharded
-        if not copies and dist.get_rank() == 0:
-            hint = "hybrid sharding with 3 replicas or more keeps copies to compare"
-            log.warning(
-                "FSDP keeps one copy of each weight, so a flipped bit or wrong step there is not found: %s", hint
-            )
+    copies = _find_sharded_copies(model)
+    if copies is None:
+        copies = []
+        for ddp, module in find_ddp_modules(model):
+            parameters = _list_shared_parameters(module, ddp.parameters_to_ignore)
+            copies.append(Copies(parameters, next(ddp.parameters()).device, ddp.process_group))
+    elif not copies and dist.get_rank() == 0:
+        hint = "hybrid sharding with 3 replicas or more keeps copies to compare"
+        log.warning("FSDP keeps one copy of each weight, so a flipped bit or wrong step there is not found: %s", hint)
     return [ReplicaCheck(part, fault_log, every, heal) for part in copies if part.replica_group.size() > 1]
-
-
-def _find_ddp_copies(ddp: Any, module: nn.Module) -> Copies:
-    parameters = _list_shared_parameters(module, ddp.parameters_to_ignore)
-    return Copies(parameters, next(ddp.parameters()).device, ddp.process_group)
 
 
 def _find_sharded_copies(model: nn.Module) -> list[Copies] | None:
