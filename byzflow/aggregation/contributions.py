@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,7 @@ from byzflow.engine import kernels
 from byzflow.engine.array_passes import ArrayPasses, Indices, pack_sum
 from byzflow.engine.clamping import iter_shifted_tables
 from byzflow.engine.result import Aggregation
-from byzflow.engine.row_table import KINDS, RowTable
+from byzflow.engine.row_table import RowTable
 from byzflow.engine.screening import ScreenedMixing
 from byzflow.errors import SpecError
 from byzflow.gram import Floats
@@ -211,35 +212,22 @@ def _is_changed(change: Any, rows: Shifted, leaf: int, terms: Floats) -> bool:
 def _add_terms(sums: Sequence[Vector], offsets: Indices, rows: Shifted, terms: Floats) -> None:
     """Add the terms of each row to its sum, in which each array begins at its offset. A factor of 0 touches nothing."""
     library = kernels.load_library() if rows.layout.device == CPU else None
-    if library and library.candidate and rows.dtype == torch.float32:
-        for table in iter_shifted_tables(rows):
-            _add_compiled(library, sums, offsets, table, terms)
-        return
-    for span in rows.layout.spans(TILE_ELEMENTS):
-        start = offsets[span.leaf] + span.start
-        for row, (limit, factor) in enumerate(terms[span.leaf]):
-            if factor:
+    if library is None:
+        for span in rows.layout.spans(TILE_ELEMENTS):
+            start = offsets[span.leaf] + span.start
+            for row in np.flatnonzero(terms[span.leaf, :, 1]).tolist():
+                limit, factor = terms[span.leaf, row]
                 update = rows.take([row]).tile(span)[0].cpu().double().numpy()
                 sums[row][start : start + len(update)] += factor * update.clip(-limit, limit)
+        return
+    addresses = np.array([total.ctypes.data for total in sums], np.int64)
+    for table in iter_shifted_tables(rows):
+        leaves, starts, _ = np.array(table.spans).T
+        targets = addresses + BYTES_PER_NUMBER * (offsets[leaves] + starts)[:, None]
+        work = partial(_add_part, library, table, terms[leaves].tobytes(), targets.tobytes())
+        kernels.run_in_parts(work, table.d, kernels.TILE_WIDTH, rows.n)
 
 
-def _add_compiled(
-    library: kernels.Library, sums: Sequence[Vector], offsets: Indices, table: RowTable, terms: Floats
-) -> None:
-    """Use the kernel that adds a clipped sum to a model, with one row as that sum, and its sender's as the model."""
-    leaves, starts, _ = np.array(table.spans).T
-    is_booked = terms[leaves, :, 1].any(1)
-    lengths = np.frombuffer(table.lengths, np.intp)[is_booked]
-    addresses = np.frombuffer(table.addresses, np.intp).reshape(len(leaves), -1)[is_booked]
-    byte_offsets = BYTES_PER_NUMBER * (offsets[leaves] + starts)[is_booked]
-    rules = terms[leaves[is_booked]].swapaxes(0, 1).copy()
-    kernel = library.candidate[torch.float32]
-
-    def add_part(start: int, stop: int) -> None:
-        for row in np.flatnonzero(rules[..., 1].any(1)).tolist():
-            pair = addresses[:, [row, -1]].tobytes()  # the last one is the origin
-            source = pair, lengths.tobytes(), bytes([table.kinds[row], table.kinds[-1]]), 2
-            targets = (sums[row].ctypes.data + byte_offsets).tobytes()
-            kernel(*source, start, stop, 1, rules[row].ctypes.data, 1.0, None, targets, targets, KINDS[torch.float32])
-
-    kernels.run_in_parts(add_part, int(lengths.sum()), kernels.TILE_WIDTH, len(sums))
+def _add_part(library: kernels.Library, table: RowTable, rule: bytes, targets: bytes, start: int, stop: int) -> None:
+    n = len(table.kinds)  # the last one is the origin
+    library.add_terms[table.dtype](table.addresses, table.lengths, table.kinds, n, start, stop, n - 1, rule, targets)

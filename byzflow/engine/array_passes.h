@@ -181,3 +181,28 @@ int NAME(byzflow_candidate)(const char *const *table, const ptrdiff_t *lengths, 
     }
     return 0;
 }
+
+/* Adds each row minus the last one, clipped and weighted, to a sum of its own. `sums` is (arrays, m). */
+int NAME(byzflow_add_terms)(const char *const *table, const ptrdiff_t *lengths, const uint8_t *kinds, int n,
+                            ptrdiff_t start, ptrdiff_t stop, int m, const double *rule, float *const *sums) {
+    enum { B = 32 * STRETCH }; /* a row and its sum are two streams, which the processor fetches by itself */
+    T last[B] ALIGNED, copy[B] ALIGNED;
+    for (span s = first_span(lengths, start, stop, B); s.width; s = next_span(s, B)) {
+        const char *const *rows = table + s.array * n;
+        const int width = (int)s.width;
+        const T *origin = NAME(read)(rows[m], kinds[m], s.c, width, last, width);
+        for (int i = 0; i < m; i++) {
+            const double *own = rule + 2 * (s.array * m + i), weight = own[1];
+            if (weight == 0) continue;
+            const T limit = own[0] < LARGEST ? (T)own[0] : LARGEST;
+            const T *x = NAME(read)(rows[i], kinds[i], s.c, width, copy, width);
+            float *sum = sums[s.array * m + i] + s.c;
+            LANE_BY_LANE
+            for (int j = 0; j < width; j++) {
+                const T update = x[j] - origin[j], raised = update < -limit ? -limit : update;
+                sum[j] += (float)(weight * (limit < raised ? limit : raised));
+            }
+        }
+    }
+    return 0;
+}

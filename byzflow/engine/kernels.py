@@ -71,6 +71,7 @@ class Library(NamedTuple):
     pick: dict[torch.dtype, Callable[..., int]]
     clipped_sum: dict[torch.dtype, Callable[..., int]]
     candidate: dict[torch.dtype, Callable[..., int]]
+    add_terms: dict[torch.dtype, Callable[..., int]]
 
 
 class _Program(ctypes.Structure):
@@ -149,6 +150,7 @@ def _load_kernel_library(family: str) -> Library:
         bind_kernel("pick", p, p, i, i, p, p, z, p),
         bind_kernel("clipped_sum", *table, i, p, p, i, p),
         bind_kernel("candidate", *table, i, p, ctypes.c_double, p, p, p, i),
+        bind_kernel("add_terms", *table, i, p, p),
     )
 
 
