@@ -28,6 +28,7 @@ HOLDERS = {"Receiver", "ArrayAggregator", "NodeAggregator", "RoundAggregator", "
 ENTRY_POINTS = {"Robust", "GossipPeer", "Federation"}
 ENTRY_POINTS_OF_TRIALS = {"AttackedPeer", "GossipTraining", "_TrialRobust", "_OlderTrialRobust"}
 """These subclasses add attackers, build nodes or relax a check. None of them has a step of a round."""
+MAX_SOURCE_LINES = 135_000
 MAX_STATEMENTS = 430
 MAX_MODULES = 20
 LARGE_FOLDERS = {"byzflow_aggregators", "byzflow_attacks", "byzflow.cli", "byzflow.actors", "byzflow.engine"}
@@ -240,6 +241,12 @@ def test_packed_statements_count_alike(code):
 def test_files_are_short():
     lengths = {module: count_statements(code) for module, code in read_sources().items()}
     assert {module: length for module, length in lengths.items() if length > MAX_STATEMENTS} == {}
+
+
+def test_the_source_stays_under_its_ceiling():
+    files = [file for folder in ("byzflow", "plugins", "strategies") for file in (ROOT / folder).rglob("*")]
+    lines = sum(file.read_bytes().count(b"\n") for file in files if file.suffix in (".py", ".c", ".h"))
+    assert 0 < lines <= MAX_SOURCE_LINES, "new code pays by deleting"
 
 
 def test_no_file_imports_from_a_test_file():
