@@ -53,7 +53,8 @@ def run_peer(index: int, peers: list[str]) -> None:
             peer.mix()
     verdict = byzflow.make_verdict(peer)
     if verdict and index != ATTACKER:
-        print(f"peer {index}: accuracy {site.measure_accuracy():.0%}, suspects: {verdict.suspects}")
+        # One write, so that the lines of different peers do not mix.
+        print(f"peer {index}: accuracy {site.measure_accuracy():.0%}, suspects: {verdict.suspects}\n", end="")
 
 
 if __name__ == "__main__":
