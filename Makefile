@@ -11,7 +11,7 @@ LAST_PYTHON := $(shell sed -n 's/.*"Programming Language :: Python :: \(3\.[0-9]
 HAS_PINS := -c 'import sys; sys.exit(sys.version_info[:2] > tuple(map(int, "$(LAST_PYTHON)".split("."))))'
 IS_PINNED = $(shell $(PYTHON) $(HAS_PINS) 2> /dev/null && echo yes)
 CONSTRAINTS = $(if $(IS_PINNED),-c constraints.txt)
-TORCH = torch$(if $(IS_PINNED),==2.13.0)
+TORCH = torch
 # `venv` keeps the interpreter of an existing folder, so another one needs an empty folder.
 FIND_BASE = $(shell $(1) -c 'import sys; print(sys._base_executable)' 2> /dev/null)
 BASE_PYTHON = $(call FIND_BASE,$(PYTHON))
@@ -166,7 +166,7 @@ clean:  ## remove everything that the other targets made
 constraints:  ## write constraints.txt anew from the newest versions that work together
 	$(PYTHON) -m venv --clear build/pins
 	build/pins/bin/pip install --upgrade pip
-	build/pins/bin/pip install torch==2.13.0
+	build/pins/bin/pip install torch
 	build/pins/bin/pip install -e ".[flower,plots]" --group dev
 	{ echo "# Exact versions of everything that 'make demo' and 'make test' install; 'make constraints' writes this."; \
 		build/pins/bin/pip freeze --all --exclude byzflow | sed -e 's/+[^ ]*$$//' -e '/^cuda-/d' -e '/^nvidia-/d'; } > constraints.txt
