@@ -1,7 +1,9 @@
 # Everything from a fresh clone: each target makes its own set-up in .venv, and does so again only when
-# pyproject.toml, constraints.txt or peers.txt change. Needed beforehand: Python >= 3.11 with venv, and make.
+# pyproject.toml, constraints.txt or peers.txt change. Needed beforehand: Python >= 3.14 with venv, and make.
 
-PYTHON ?= python3
+# .python-version names the last Python for which Ray has a build. `flwr run` and some tests need Ray.
+RAY_PYTHON := python$(shell cat .python-version)
+PYTHON ?= $(shell $(RAY_PYTHON) -V > /dev/null 2>&1 && echo $(RAY_PYTHON) || echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
@@ -110,7 +112,7 @@ MAIN := tests/flower/test_robust.py tests/flower/test_state.py tests/flower/test
 
 test-oldest: export OMP_NUM_THREADS := 1
 test-oldest: $(VENV)/ready  ## run the main tests on the oldest versions of torch, Lightning, Flower and Ray that are supported
-	$(BIN)/uv venv --quiet --clear --python 3.11 $(OLDEST)
+	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(OLDEST)
 	$(BIN)/uv pip install --quiet --python $(OLDEST) --compile-bytecode --resolution lowest-direct --group test "setuptools>=70" \
 		"$$(sed -n 's/^lightning = \["lightning>=\(.*\)"\]/lightning==\1/p' pyproject.toml)" -e ".[flower,lightning,ray,plots,net]"
 	$(OLDEST)/bin/byzflow doctor
@@ -119,12 +121,12 @@ test-oldest: $(VENV)/ready  ## run the main tests on the oldest versions of torc
 # pip alone would settle for an old Flower, and Flower pins Ray: so each is upgraded in turn. Warnings stay errors,
 # which shows what these versions deprecate.
 NEWEST := build/newest
-NEWEST_PYTHON ?= python$(LAST_PYTHON)
+NEWEST_PYTHON ?= $(RAY_PYTHON)
 NEWEST_PIP = $(NEWEST)/bin/python -m pip --disable-pip-version-check install --quiet
 NEWEST_PYTEST = $(NEWEST)/bin/python -m pytest -q -n 2 --max-worker-restart 0 --dist loadfile
 
 test-newest: export OMP_NUM_THREADS := 1
-test-newest:  ## run the main tests and the simulated GPU on the newest supported Python, torch, Lightning, Flower and Ray
+test-newest:  ## run the main tests and the simulated GPU on the newest torch, Lightning, Flower and Ray
 	@command -v $(NEWEST_PYTHON) > /dev/null || { echo "$(NEWEST_PYTHON) is missing: make NEWEST_PYTHON=..."; exit 1; }
 	$(NEWEST_PYTHON) -m venv --clear $(NEWEST)
 	$(NEWEST_PIP) --upgrade pip
@@ -181,8 +183,8 @@ endif
 
 # torch goes first and alone: whatever wants it afterwards is content, and no other build of it is looked for.
 $(VENV)/ready: $(PINS)
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "byzflow needs Python >= 3.11: make PYTHON=...")'
-	$(if $(IS_PINNED),,@echo "The tested versions need Python 3.11 to $(LAST_PYTHON), so this installs the newest ones, without pins.")
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14) and "byzflow needs Python >= 3.14: make PYTHON=...")'
+	$(if $(IS_PINNED),,@echo "The tested versions need Python 3.14 to $(LAST_PYTHON), so this installs the newest ones, without pins.")
 	$(if $(wildcard $@),,rm -f $(BIN)/python*)
 	"$(BASE_PYTHON)" -m venv $(if $(IS_OTHER_PYTHON),--clear) $(VENV)
 	$(PIP) install --quiet --upgrade $(CONSTRAINTS) pip
@@ -193,7 +195,7 @@ $(VENV)/ready: $(PINS)
 	@touch $@
 
 pinned-python:
-	@echo "The tests need Python 3.11 to $(LAST_PYTHON), and $(PYTHON) is newer or missing: make $(MAKECMDGOALS) PYTHON=python$(LAST_PYTHON)"; exit 1
+	@echo "The tests need Python 3.14 to $(LAST_PYTHON), and $(PYTHON) is newer or missing: make $(MAKECMDGOALS) PYTHON=python$(LAST_PYTHON)"; exit 1
 
 # The libraries that the tests compare with, those of pretrained models, other data loaders and Triton get folders of their own.
 $(VENV)/ready-dev: $(if $(IS_PINNED),,pinned-python) $(VENV)/ready tests/operators/peers.txt tests/flower/hub.txt tests/lightning/loaders.txt tests/triton_kernels/triton.txt

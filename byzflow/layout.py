@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cached_property, wraps
 from itertools import pairwise
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -19,8 +19,6 @@ CPU = torch.device("cpu")
 MIN_BLOCK_BYTES = 1 << 12
 HUGE_PAGE_BYTES = 1 << 21
 NPY_HEADER_BYTES = 256  # added to a result, so that its memory can later hold a .npy file of it
-P = ParamSpec("P")
-R = TypeVar("R")
 _program_device = ContextVar[torch.device | None]("_program_device", default=None)
 
 Flat = list[Tensor]
@@ -43,7 +41,9 @@ def send_to_device(tensor: Tensor, device: torch.device) -> Tensor:
     return tensor.to(device, non_blocking=device.type not in ("cpu", "mps"))  # MPS may read memory that was freed
 
 
-def call_with_default_device(device: torch.device, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+def call_with_default_device[**P, R](
+    device: torch.device, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
+) -> R:
     """Call a function with this default device, if the program may have set one. Otherwise nothing is changed."""
     if not has_torch_function((None,)):  # a default device is a mode of torch functions, and slows each of them
         return function(*args, **kwargs)
@@ -51,7 +51,7 @@ def call_with_default_device(device: torch.device, function: Callable[P, R], /, 
         return function(*args, **kwargs)
 
 
-def create_on_cpu(function: Callable[P, R]) -> Callable[P, R]:
+def create_on_cpu[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function whose new tensors are on the CPU unless they name a device, whatever the default device is.
 
     Weights, indices and random numbers live on the CPU, in byzflow and in its plugins.
@@ -71,7 +71,7 @@ def create_on_cpu(function: Callable[P, R]) -> Callable[P, R]:
     return call
 
 
-def call_on_rows(device: torch.device, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+def call_on_rows[**P, R](device: torch.device, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
     """Call a plugin's method that works on rows. If their device is the program's default, it is the method's too."""
     default = _program_device.get()
     if default is None or default.type != device.type:

@@ -54,7 +54,7 @@ def docstrings(package: str) -> list[str]:
     for place in draw.permutation(len(files)):
         try:
             tree = ast.parse(files[place].read_text(encoding="utf-8"))
-        except (SyntaxError, ValueError):
+        except SyntaxError, ValueError:
             continue
         for node in ast.walk(tree):
             if isinstance(node, ast.FunctionDef | ast.ClassDef):

@@ -33,11 +33,9 @@ jobs:
           - test-slow TEST="--ignore=tests/lightning --ignore=tests/docs --ignore=tests/released --ignore=tests/actors"
           - test-paths
           - test-device
-        python: ["3.11"]
+        python: ["3.14"]
         include:
-          - { target: test, python: "3.12" }
-          - { target: test, python: "3.13" }
-          - { target: test, python: "3.14" }
+          - { target: test, python: "3.15" }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -45,36 +43,35 @@ jobs:
           python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: constraints.txt
-      - run: make ${{ matrix.target }}
+      - run: make ${{ matrix.target }} PYTHON=python
 
   # In a virtual environment, because Windows starts its Python through a launcher there.
   platform:
-    name: ${{ matrix.os }} (${{ matrix.numpy }})
+    name: ${{ matrix.os }}
     runs-on: ${{ matrix.os }}
     timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
         include:
-          - { os: windows-latest, scripts: Scripts, numpy: "numpy<2" }  # its integers have 32 bits there
-          - { os: macos-latest, scripts: bin, numpy: "numpy>=2" }
+          - { os: windows-latest, scripts: Scripts }
+          - { os: macos-latest, scripts: bin }
     defaults:
       run:
         shell: bash
     env:
       PYTHON: .venv/${{ matrix.scripts }}/python
-      NUMPY: ${{ matrix.numpy }}
       FLWR_TELEMETRY_ENABLED: "0"
       OMP_NUM_THREADS: "1"
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Install
         run: |
           python -m venv .venv
-          "$PYTHON" -m pip install -e ".[flower]" "$NUMPY" pytest pytest-timeout hypothesis
+          "$PYTHON" -m pip install -e ".[flower]" pytest pytest-timeout hypothesis
       - name: Run the README's line for Flower, also on a process pool
         run: |
           "$PYTHON" tests/packaging/check_platform.py

@@ -24,5 +24,5 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.target == 'test-newest' && '3.14' || '3.11' }}
+          python-version-file: .python-version
       - run: make ${{ matrix.target }}

@@ -23,7 +23,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: python -m pip install build twine
       - run: python -m build --sdist
       - run: python -m twine check --strict dist/*
@@ -39,7 +39,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # No Mac with an Intel processor: its last torch is 2.2, and byzflow needs 2.4.
+        # No Mac with an Intel processor: its last torch is 2.2, and byzflow needs 2.9.
         os: [ubuntu-24.04, ubuntu-24.04-arm, macos-latest]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
@@ -49,7 +49,7 @@ jobs:
           sparse-checkout: tests/packaging
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - uses: actions/download-artifact@v4
         with:
           name: dist-source
@@ -59,7 +59,7 @@ jobs:
         if: runner.os == 'Linux'
         run: |
           docker run --rm --volume "$PWD:/io" --workdir /io "quay.io/pypa/manylinux_2_28_$(uname -m)" bash -ec '
-            /opt/python/cp311-cp311/bin/python -m pip wheel --verbose --no-deps --wheel-dir /tmp/built source/*.tar.gz
+            /opt/python/cp314-cp314/bin/python -m pip wheel --verbose --no-deps --wheel-dir /tmp/built source/*.tar.gz
             auditwheel repair --wheel-dir dist /tmp/built/*.whl'
           python -m pip install torch --index-url https://download.pytorch.org/whl/cpu
 

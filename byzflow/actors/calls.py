@@ -7,12 +7,10 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from byzflow.common.blocking import run_blocking as run_blocking  # exported by this package
-
-Result = TypeVar("Result")
 
 
 def call_with_plain_errors(fn: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -31,7 +29,7 @@ async def await_with_plain_errors(awaitable: Awaitable[Any]) -> Any:
     """Return the result of an awaitable, with errors as in `call_with_plain_errors`. Cancellations pass."""
     try:
         return await awaitable
-    except (Exception, GeneratorExit):  # GeneratorExit ends a coroutine that is no longer run
+    except Exception, GeneratorExit:  # GeneratorExit ends a coroutine that is no longer run
         raise
     except BaseException as error:
         if isinstance(error, asyncio.CancelledError) and is_current_task_cancelled():
@@ -78,10 +76,10 @@ def _report_end(ended: asyncio.Future[None], future: asyncio.Future[Any]) -> Non
         ended.set_result(None)
 
 
-async def await_shielded(work: Awaitable[Result]) -> Result:
+async def await_shielded[Result](work: Awaitable[Result]) -> Result:
     """Return the result of work that goes on if the caller is cancelled. A later error of it is not logged.
 
-    `asyncio.shield` logs that error since Python 3.14, even if the caller handles it.
+    `asyncio.shield` logs that error, even if the caller handles it.
     """
     future = asyncio.ensure_future(work)
     if not future.done():

@@ -12,7 +12,7 @@ from contextvars import ContextVar, copy_context
 from functools import cached_property, partial
 from itertools import count
 from types import MethodType
-from typing import Any, TypeVar
+from typing import Any
 
 from byzflow.actors.calls import await_shielded, await_with_plain_errors, call_with_plain_errors, wait_ignoring_errors
 from byzflow.actors.mailbox import Mailbox, Message
@@ -20,7 +20,6 @@ from byzflow.errors import ActorError, suggest_names
 
 MAX_QUEUED_BYTES = 1 << 31  # waiting messages of one sender: a remote worker could otherwise fill the memory here
 
-Result = TypeVar("Result")
 Route = Callable[[str, Message], Awaitable[None]]
 """Carries a message to the worker of that name."""
 
@@ -81,7 +80,7 @@ class Host:
         _CURRENT_HOST.set(self)
         self._loop, self._loop_thread = asyncio.get_running_loop(), threading.get_ident()
 
-    async def _run_on_own_loop(self, work: Callable[[], Awaitable[Result]]) -> Result:
+    async def _run_on_own_loop[Result](self, work: Callable[[], Awaitable[Result]]) -> Result:
         """Await work on the worker's event loop, also if a plain function has started another one."""
         if self._loop is None or self._loop is asyncio.get_running_loop() or not self._loop.is_running():
             return await work()

@@ -65,7 +65,6 @@ class LinkBackend(Backend):
         """Remove an object from the worker. An untrusted worker has `CANCEL_TIMEOUT_S` seconds to answer."""
         self._classes.pop(number, None)
         with suppress(WorkerDied, TimeoutError):
-            # A cancelled task drops its objects too, and `asyncio.timeout` fails there before Python 3.11.3.
             await asyncio.wait_for(self._send_request("drop", number), None if self.trusted else CANCEL_TIMEOUT_S)
 
     async def deliver(self, message: Message) -> None:

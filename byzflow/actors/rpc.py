@@ -114,7 +114,7 @@ class Rpc:
             return await future
         except asyncio.CancelledError:
             future = self._renew_answer(number)
-            if not future.done():  # before Python 3.11.3, a timeout raises no TimeoutError in a cancelled task
+            if not future.done():
                 with suppress(asyncio.CancelledError):  # a second cancellation ends only the wait
                     await calls.await_shielded(self._cancel_request(number, future))
             if not future.done():

@@ -101,11 +101,11 @@ def fork(
         try:
             try:
                 socket.send_fds(start_template(**environment), [b"+"], fds)
-            except (BrokenPipeError, ConnectionResetError):  # the template was killed
+            except BrokenPipeError, ConnectionResetError:  # the template was killed
                 start_template.cache_clear()
                 try:
                     socket.send_fds(start_template(**environment), [b"+"], fds)
-                except (BrokenPipeError, ConnectionResetError):  # it ended before it could read
+                except BrokenPipeError, ConnectionResetError:  # it ended before it could read
                     raise ActorError(NOT_STARTED) from None
         except BaseException:
             parent_end.close()

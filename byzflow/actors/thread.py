@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 from weakref import WeakSet
 
 from byzflow.actors import calls
@@ -13,8 +13,6 @@ from byzflow.actors.backend import Backend
 from byzflow.actors.host import Host, Route
 from byzflow.actors.mailbox import Message
 from byzflow.errors import ActorError, WorkerDied, WorkerGone
-
-R = TypeVar("R")
 
 
 class ThreadBackend(Backend):
@@ -74,7 +72,7 @@ class ThreadBackend(Backend):
             raise WorkerGone("this thread worker is not running: it was closed, or never started")
         return self._host
 
-    async def _run_as_task(
+    async def _run_as_task[R](
         self, work: Callable[[Host], Coroutine[Any, Any, R]], on_late: Callable[[R], Any] | None = None
     ) -> R:
         """Run a coroutine of the worker in a task, with a context of its own.

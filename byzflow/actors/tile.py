@@ -60,7 +60,7 @@ class Tile:
         if self._sums is not None:
             raise ActorError("an operator runs on this tile already; one call after the other")
         sums = self._sums = _SumExchange()
-        work = asyncio.ensure_future(here().call(self._run_operator, (sums, *call)))
+        work: asyncio.Future[dict[str, Any]] = asyncio.ensure_future(here().call(self._run_operator, (sums, *call)))
         try:
             return await await_shielded(work)
         except asyncio.CancelledError:

@@ -292,7 +292,7 @@ def _check_mapping(names: Iterable[Any], keys: tuple[str, ...]) -> None:
         raise CheckpointError(f"{'/'.join(keys) or 'the state'}: a key must be a str, got {invalid[0]!r}")
 
 
-def _number_kinds(kinds: Iterable[Hashable]) -> tuple[list[Hashable], list[int]]:
+def _number_kinds(kinds: Iterable[Any]) -> tuple[list[Hashable], list[int]]:
     """Return the distinct kinds, and the place of each given one among them."""
     distinct: dict[Hashable, int] = {}
     places = [distinct.setdefault(kind, len(distinct)) for kind in kinds]

@@ -319,7 +319,7 @@ def _check_arguments(model: Any, criterion: Any, inputs: Any, max_samples: Any) 
 def _parse_device(device: Any) -> torch.device:
     try:
         return torch.device(device)
-    except (RuntimeError, TypeError):
+    except RuntimeError, TypeError:
         raise SpecError(f'device must be one of torch, such as "cpu" or "cuda", got {device!r:.60}') from None
 
 

@@ -7,12 +7,10 @@ import signal
 import threading
 from collections.abc import Coroutine, Iterator
 from contextlib import ExitStack, closing, contextmanager
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on a new event loop and return its result. Unlike `asyncio.run`, this works in a notebook.
 
     An event loop that is already running pauses until the call returns, so the coroutine must not use its pools or
@@ -35,7 +33,7 @@ class BlockingLoop:
         # With a factory, the runner does not replace the thread's current event loop.
         self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         with pause_running_loop():
             return self._runner.run(coroutine)
 

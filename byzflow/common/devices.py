@@ -15,18 +15,13 @@ _NAME = re.compile(r"([a-z_]+)(?::(\d{1,2}))?")
 
 def list_gpus() -> list[torch.device]:
     """Return the GPUs that torch can use in this process, such as cuda:0 and cuda:1, or mps:0."""
-    kinds = list_gpu_kinds() if not hasattr(torch, "accelerator") or torch.accelerator.is_available() else []
+    kinds = list_gpu_kinds() if torch.accelerator.is_available() else []
     return [torch.device(kind, index) for kind in kinds for index in range(getattr(torch, kind).device_count())]
 
 
 def list_gpu_kinds() -> list[str]:
     """Return the kinds of GPU that torch was built for, such as "cuda". This does not ask their driver."""
-    if not hasattr(torch, "accelerator"):  # before torch 2.6
-        return ["cuda", "xpu", "mps"]
-    try:
-        accelerator = torch.accelerator.current_accelerator()
-    except RuntimeError:  # torch 2.6 without one
-        return []
+    accelerator = torch.accelerator.current_accelerator()
     return [] if accelerator is None else [accelerator.type]
 
 

@@ -71,7 +71,7 @@ def _check_entry(entry: PrivateNames) -> None:
         module = import_module(path)
         owner = attrgetter(attribute)(module) if attribute else module
         present = list_used_names(owner) if attribute or entry.in_functions else set(dir(owner))
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         missing = [place]
     else:
         missing = [f"{place}.{name}" for name in entry.names.split() if name not in present]

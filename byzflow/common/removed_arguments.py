@@ -2,14 +2,12 @@
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from byzflow.errors import ArgumentError
 
-Constructor = TypeVar("Constructor", bound=Callable[..., None])
 
-
-def refuse_argument(name: str, remedy: str) -> Callable[[Constructor], Constructor]:
+def refuse_argument[Constructor: Callable[..., None]](name: str, remedy: str) -> Callable[[Constructor], Constructor]:
     """Return a decorator that lets a constructor raise ArgumentError for this keyword."""
 
     def decorate(init: Constructor) -> Constructor:

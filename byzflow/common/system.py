@@ -42,7 +42,7 @@ def get_total_memory() -> int:
     """Return the bytes of memory that the processes of this machine, or of this container, may take."""
     try:
         total = mmap.PAGESIZE * os.sysconf("SC_PHYS_PAGES")
-    except (ValueError, OSError):  # conda's Python on macOS
+    except ValueError, OSError:  # conda's Python on macOS
         total = int(subprocess.run(["sysctl", "-n", "hw.memsize"], capture_output=True, check=True).stdout)
     limits = (*_read_cgroup_limits("memory.max"), *_read_cgroup_limits("memory.limit_in_bytes"))
     return min([total, *(limit for (limit,) in limits)])

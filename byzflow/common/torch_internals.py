@@ -9,7 +9,7 @@ import sys
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from itertools import compress
@@ -65,7 +65,7 @@ DISTRIBUTED_NAMES = (
     PrivateNames(
         "torch.distributed.fsdp._init_utils", "_ignored_params _inter_node_pg", is_optional=True, in_functions=True
     ),
-    PrivateNames("torch.distributed.tensor:DTensor", "_local_tensor", since=(2, 5), is_optional=True),
+    PrivateNames("torch.distributed.tensor:DTensor", "_local_tensor", is_optional=True),
     PrivateNames("torch.distributed.tensor.parallel.ddp", "_st_info", is_optional=True, in_functions=True),
 )
 REPLAY_NAMES = (
@@ -83,8 +83,6 @@ REPLAY_NAMES = (
 )
 PRIVATE_NAMES = MODEL_NAMES + DISTRIBUTED_NAMES + REPLAY_NAMES
 
-FSDP_MODULES = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
-"""Modules of torch with the classes of FSDP. Below torch 2.6, the second one has FSDPModule."""
 BLOCKING_COLLECTIVES = ("_distributed_broadcast_coalesced", "monitored_barrier")
 """Functions of torch that wait for other ranks without a call of `wait`."""
 CHECKPOINT_PREFIX = "_checkpoint_wrapped_module."
@@ -170,13 +168,10 @@ def remove_compiled_names(path: str) -> str:
     return ".".join(part for part in path.split(".") if part != "_orig_mod")
 
 
-def can_skip_compiled_code() -> bool:
-    return hasattr(torch.compiler, "set_stance")  # since torch 2.6
-
-
 def skip_compiled_code() -> AbstractContextManager[Any]:
     """Return a context in which compiled functions run their Python code, and nothing is compiled."""
-    return torch.compiler.set_stance("force_eager") if can_skip_compiled_code() else nullcontext()
+    stance: AbstractContextManager[Any] = torch.compiler.set_stance("force_eager")
+    return stance
 
 
 def filter_hooks(module: nn.Module, is_kept: Callable[[Any], bool]) -> None:
@@ -351,7 +346,7 @@ def get_group_timeout(group: Any, device: torch.device) -> timedelta:
     """Return how long a collective operation of a group waits for a rank."""
     try:
         timeout: timedelta = group._get_backend(device).options._timeout
-    except (RuntimeError, AttributeError):  # a backend that is written in Python has no options
+    except RuntimeError, AttributeError:  # a backend that is written in Python has no options
         return torch.distributed.constants.default_pg_timeout
     return timeout
 

@@ -133,9 +133,9 @@ class Learners:
             if config.model.own_start:
                 settings[node]["learner"] = _build_own_model(config, split, node, module)
         if len(split.train_y):  # a server may have no samples
-            first_settings = next(iter(settings.values()))
+            first_settings: dict[str, Any] = {**next(iter(settings.values())), "device": None}
             with prefix_errors("training"):  # invalid settings raise here, before a worker makes the nodes
-                _make_honest_node(**first_settings | {"device": None})
+                _make_honest_node(**first_settings)
 
         makers: dict[int, Callable[[], Any]] = {}
         for node in range(config.nodes.count):

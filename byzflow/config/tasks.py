@@ -100,7 +100,7 @@ def check_default_f(resolved: Resolved, split: Split, parts: Mapping[int, Any]) 
         if not is_enough.any():
             continue
         held = largest[: is_enough.argmax() + 1]
-        share_of_others = np.delete(rows, held).sum() / max(1, np.delete(sizes, held).sum())
+        share_of_others = np.delete(rows, held).sum() / max(1, int(np.delete(sizes, held).sum()))
         if rows[held].sum() < MIN_SHARE_RATIO * share_of_others * sizes[held].sum():
             continue
         sites = [f"{rows[at] / sizes[at]:.0%} of the rows of {names[nodes[at]]} (node {nodes[at]})" for at in held]

@@ -9,14 +9,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar, get_args, get_origin
+from typing import Any, get_args, get_origin
 
 import msgspec
 
 from byzflow.common.files import text_files
 from byzflow.errors import ByzflowError, SpecError, suggest_names
 
-T = TypeVar("T")
 MAX_FILE_BYTES = 1 << 20  # a larger file is not a configuration written by hand
 MAX_DEPTH = 50
 DUPLICATE_KEY = "is a duplicate key: put its values in one place"
@@ -55,7 +54,7 @@ def read_config_file(path: str | Path) -> dict[str, Any]:
     return data
 
 
-def convert_to_struct(data: Mapping[str, Any], struct_type: type[T], source: str | Path) -> T:
+def convert_to_struct[T](data: Mapping[str, Any], struct_type: type[T], source: str | Path) -> T:
     """Convert data to a struct of this type. Raises SpecError with `source`, the key and the valid values."""
     for keys, valid_keys in _find_unknown_keys(data, struct_type):
         raise make_key_error(source, keys, f"unknown key; {suggest_names(str(keys[-1]), valid_keys)}")
@@ -251,7 +250,7 @@ def _get_nested_value(data: Any, keys: Sequence[Key]) -> Any:
     for key in keys:
         try:
             data = data[key]
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             return None
     return data
 

@@ -71,7 +71,7 @@ def check_sum(rule: ClippedSum, shape: tuple[int, ...], source: str) -> ClippedS
         if scales.shape != shape:
             scales = np.broadcast_to(scales, shape)
         fits = np.broadcast_shapes(limits.shape, shape) == shape and weights.shape == (*shape[:-2], shape[-1])
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         fits = False
     if not fits:
         shapes = f"scales and limits of shape (arrays, n) = {shape}, and {shape[-1]} weights"
@@ -146,7 +146,7 @@ class ArrayPasses:
         if not is_removed.any():
             return is_removed
         usual_norms = np.sort(self.norms.l2)[:, self.n // 2]
-        usual_change = np.sqrt(np.square(usual_norms).sum() / max(self.sizes[usual_norms > 0].sum(), 1))
+        usual_change = np.sqrt(np.square(usual_norms).sum() / max(int(self.sizes[usual_norms > 0].sum()), 1))
         idle_norms = MAX_IDLE_RATIO * usual_change * np.sqrt(self.sizes)
         is_removed &= (usual_norms <= idle_norms)[:, None] & (self.norms.l2 > idle_norms[:, None])
         return is_removed

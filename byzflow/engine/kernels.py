@@ -18,7 +18,7 @@ from functools import cache, lru_cache, reduce
 from pathlib import Path
 from struct import pack
 from threading import Lock
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -48,7 +48,6 @@ From 2 on, mixings are sums of differences, and summed ranks have no order. From
 From 4 on, the arrays of a row are summed in one call, also those of 16 bits, and some n x n work is compiled.
 From 5 on, Triton has another kernel for the Gram matrix of a few rows."""
 MIN_SPARSE_PRODUCTS = 1 << 22  # products of a mixing below which a search for equal weights does not pay
-R = TypeVar("R")
 
 
 class Library(NamedTuple):
@@ -197,7 +196,7 @@ def get_sum_order() -> int:
     return _order.get()
 
 
-def call_on_one_thread(function: Callable[..., R], *tensors: Tensor) -> R:
+def call_on_one_thread[R](function: Callable[..., R], *tensors: Tensor) -> R:
     """Call a matrix function of torch. MKL gets one thread for it, because its last bits depend on their number."""
     set_limit = _find_mkl_thread_setter()
     if set_limit is None or _order.get() < 3:
@@ -215,7 +214,7 @@ def _find_mkl_thread_setter() -> Callable[[int], int] | None:
     """Return MKL's setter for the calling thread, if torch has it. `torch.set_num_threads` would change others, too."""
     try:
         return ctypes.CDLL(torch_internals.get_extension_file()).MKL_Set_Num_Threads_Local
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None
 
 
@@ -301,7 +300,7 @@ def compute_gram(lib: Library, rows: RowTable, checked_rows: int) -> tuple[Tenso
     return total
 
 
-def run_gram_parts(work: Callable[[int, int], R], rows: RowTable) -> list[R]:
+def run_gram_parts[R](work: Callable[[int, int], R], rows: RowTable) -> list[R]:
     """Call work(start, stop) on the parts of a Gram. They begin at a tile: another cut would change the references."""
     max_parts = max(2, rows.d // MIN_GRAM_PART_COORDINATES) if _order.get() >= 4 else MAX_SUM_PARTS
     return run_in_parts(work, rows.d, GRAM_TILE_WIDTH, len(rows.kinds), min(max_parts, MAX_SUM_PARTS))
@@ -390,7 +389,7 @@ _pool: tuple[int, ThreadPoolExecutor] | None = None
 _pool_lock = Lock()
 
 
-def run_in_parts(work: Callable[[int, int], R], d: int, step: int, n: int = 8, sum_parts: int = 0) -> list[R]:
+def run_in_parts[R](work: Callable[[int, int], R], d: int, step: int, n: int = 8, sum_parts: int = 0) -> list[R]:
     """Call work(start, stop) on parts of the d coordinates of n rows, on torch's number of threads. Return the results.
 
     Each part but the last is a multiple of `step`. With `sum_parts`, there are at most so many parts, and they are the

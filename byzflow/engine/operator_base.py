@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from copy import copy
 from dataclasses import MISSING, dataclass, field, replace
 from functools import cache
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, cast
 
 from byzflow.bounds import Bounds
 from byzflow.engine.declared_state import STATE, Exclusion, LossReport, get_declared_state
@@ -23,11 +23,10 @@ if TYPE_CHECKING:
 
 METHODS = ("weights", "finish", "columns", "produce")
 Nonfinite = Literal["reject", "raise", "keep"]
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class _Alias(Generic[T]):
+class _Alias[T]:
     """A second name for an instance attribute. Unlike a property, it lets a subclass have a field of its name."""
 
     target: str

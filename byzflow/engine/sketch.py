@@ -132,7 +132,7 @@ class Sketch:
         sums = self._sums.read().numpy().astype(np.float64)
         sums[~(np.abs(sums) < MAX_MAGNITUDE)] = 0
         places = np.arange(self.n)[:, None] * width + self._plan.buckets
-        return np.bincount(places.ravel(), sums.ravel(), self.n * width).reshape(self.n, width)  # type: ignore[return-value]
+        return np.bincount(places.ravel(), sums.ravel(), self.n * width).reshape(self.n, width)
 
 
 def sum_with_sketch(layout: Layout, sums: Sequence[Tensor], sketch: Sketch) -> list[Tensor]:

@@ -230,7 +230,7 @@ def run_screened_stack(
             arguments = {"weights": weights[cut], STATE: states[-1]}
             parts.append(screen_model_stack(library, operator, addresses, starts[cut], sizes, arguments))
         tables = {name: np.concatenate([getattr(state, name) for state in states]) for name in names}
-    except (ByzflowError, RuntimeError, TypeError, KeyError, ValueError):  # alone, each problem gets its own error
+    except ByzflowError, RuntimeError, TypeError, KeyError, ValueError:  # alone, each problem gets its own error
         return None
     models, shares = zip(*parts, strict=True)
     return StackResult(torch.cat(models), torch.cat(shares)), tables

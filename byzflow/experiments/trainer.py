@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from threading import Lock
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -38,7 +38,6 @@ from byzflow.experiments.plan import PlannedRun
 from byzflow.experiments.store import MetricValue, Result, Store
 from byzflow.federation.federation import Federation
 
-T = TypeVar("T")
 log = logging.getLogger("byzflow")
 PlainResult = tuple[list[MetricValue], float, str]
 """A `Result` as plain data."""
@@ -100,7 +99,9 @@ def _place_on_workers(config: Config, on: str, options: Mapping[str, Any]) -> Co
     return config
 
 
-async def train_each(pool: Pool, runs: Sequence[T], train_run: Callable[[Pool, T], Coroutine[Any, Any, None]]) -> None:
+async def train_each[T](
+    pool: Pool, runs: Sequence[T], train_run: Callable[[Pool, T], Coroutine[Any, Any, None]]
+) -> None:
     """Call `train_run` for each run, as many at a time as the pool has workers."""
     pending = iter(runs)  # one iterator for all workers: each run is drawn once
 
@@ -113,7 +114,7 @@ async def train_each(pool: Pool, runs: Sequence[T], train_run: Callable[[Pool, T
             group.create_task(train_pending())
 
 
-async def _await_with_grace(work: Coroutine[Any, Any, T]) -> T:
+async def _await_with_grace[T](work: Coroutine[Any, Any, T]) -> T:
     """Return the result of a coroutine, which goes on for `CANCEL_GRACE_S` seconds when this call is cancelled.
 
     It is not awaited after that: a busy worker ignores cancellation, and ends with its pool.

@@ -201,7 +201,7 @@ def _check_reachable(uri: str) -> None:
     try:
         with suppress(requests.exceptions.SSLError):  # MLflow has its own settings for certificates
             requests.get(f"{uri.rstrip('/')}/health", timeout=CONNECT_TIMEOUT_S, allow_redirects=False).close()
-    except (requests.ConnectionError, requests.Timeout):
+    except requests.ConnectionError, requests.Timeout:
         address = re.sub(r"//[^/]*@", "//", uri)
         raise SpecError(
             f"no MLflow server answers at {address}: start it, or correct the address in metrics.monitors"

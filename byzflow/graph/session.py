@@ -8,7 +8,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Coroutine, Generator, Iterator, Mapping
 from concurrent.futures import Future
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -30,7 +30,7 @@ def hash_content(value: Any) -> bytes | None:
     try:
         for part in _serialize_for_hash(value):
             hasher.update(len(part).to_bytes(8, "big") + part)
-    except (TypeError, RecursionError):
+    except TypeError, RecursionError:
         return None
     return hasher.digest()
 
@@ -56,9 +56,6 @@ def _serialize_for_hash(value: Any) -> Iterator[bytes]:
         yield repr(value).encode()
     else:
         raise TypeError(type(value))
-
-
-R = TypeVar("R")
 
 
 class ExecutionFuture(Future[dict[str, Any]]):
@@ -93,7 +90,7 @@ class ExecutionSession:
         future.__class__ = ExecutionFuture  # asyncio makes the future itself
         return cast(ExecutionFuture, future)
 
-    def run(self, work: Coroutine[Any, Any, R]) -> Future[R]:
+    def run[R](self, work: Coroutine[Any, Any, R]) -> Future[R]:
         """Start any coroutine on the session's event loop. Raises GraphError after `close`."""
         with self._lock:
             if not self._is_closed:

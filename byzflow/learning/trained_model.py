@@ -141,8 +141,10 @@ class TrainedModel:
         centre_and_scale = self.description.target_scale
         if centre_and_scale is not None:
             centre, scale = centre_and_scale
-            return scores[:, 0].cpu().double().numpy() * scale + centre
-        return np.array(self.classes, dtype=object).take(scores.argmax(1).cpu().numpy())
+            numbers: NDArray[Any] = scores[:, 0].cpu().double().numpy() * scale + centre
+            return numbers
+        classes: NDArray[Any] = np.array(self.classes, dtype=object).take(scores.argmax(1).cpu().numpy())
+        return classes
 
     def read(
         self,

@@ -102,7 +102,7 @@ class AttackedPeer(GossipPeer):
         try:
             with torch.no_grad(), torch.autocast("cpu", enabled=False):
                 rows, self._memory = run_attack_by_sender(self._attack, honest, inputs, self._memory)
-        except (NonFiniteRows, NotEnoughSenders):
+        except NonFiniteRows, NotEnoughSenders:
             problem = f"{len(honest)} honest models are too few for {self._attack.name}"
             log.warning("round %d: %s, so this attacker sends its own", self._finished_mixes + 1, problem)
             return own

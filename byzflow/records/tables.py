@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 TABLES = ("suspects", "unusual", "exclusions", "excluded", "names", "client_ids", "node_ids")
 """Their names in a line of an audit, in a `RoundAudit`, and in a `Round`."""
@@ -17,7 +17,6 @@ REMOVED = "removed"
 """The key of a shortened line, with the nodes that have left each table."""
 MAX_REPEATED_NODES = 50
 Line = Mapping[str, Any]
-Fields = TypeVar("Fields", bound=Any)
 
 
 class SharedTable(Mapping[Any, Any]):
@@ -69,7 +68,7 @@ class SharedTable(Mapping[Any, Any]):
         return {node: value for node, value in table.items() if value is not None}
 
 
-def share_tables(before: Fields | None, record: Fields) -> Fields:
+def share_tables[Fields: Any](before: Fields | None, record: Fields) -> Fields:
     """Return the record of a round with large tables that share their memory with those of the round before."""
     shared = {}
     for name, table in _select_tables(vars(record)).items():

@@ -92,7 +92,7 @@ class RecordWriter:
                 rounds = [json.loads(line)["round"] for line in file]
             if rounds and rounds == list(range(done, done + len(rounds))):
                 cut_file(self.path, size, has_results=len(rounds) > 1)
-        except (ValueError, TypeError, LookupError):  # another file has this name by now
+        except ValueError, TypeError, LookupError:  # another file has this name by now
             return
         except OSError as error:
             log.warning("the audit may repeat a round: %s", error)

@@ -174,7 +174,7 @@ def _parse_edge_list(path: Path, rows: list[_Row], nodes: tuple[Node, ...] | Non
                 raise ValueError
             value = [float(word) for word in weight]
             directed |= columns.type_index is not None and row.words[columns.type_index].lower() == "directed"
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             raise SpecError(
                 f"{path}, line {row.line}: {' '.join(row.words)[:40]!r} is not 'a b' or 'a b weight'"
             ) from None

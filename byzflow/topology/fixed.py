@@ -12,11 +12,11 @@ import numpy as np
 from byzflow.errors import SpecError
 from byzflow.topology.files import read_graph_file
 from byzflow.topology.graph import Node, Topology, validate_node_ids
-from byzflow.topology.named import V, build_named_graph
+from byzflow.topology.named import build_named_graph
 from byzflow.topology.sources import convert_edge_list, convert_matrix, convert_networkx, merge_mirrored_edges
 
 
-def read_graph(
+def read_graph[V](
     source: Any, nodes: int | Sequence[Node] | None, seed: int, varying_graphs: Mapping[str, Callable[..., V]]
 ) -> Topology | V:
     """Return the connected graph of a source, or the one of `varying_graphs` that it names. Raises SpecError."""
@@ -65,7 +65,7 @@ def _convert_source(source: Any, nodes: tuple[Node, ...] | None) -> Topology:
     )
 
 
-def _require_connected(graph: Topology | V, graph_name: str) -> Topology | V:
+def _require_connected[V](graph: Topology | V, graph_name: str) -> Topology | V:
     """Return the graph if it changes or every node can reach every other one. Raises SpecError otherwise."""
     if isinstance(graph, Topology) and not graph.connected:
         parts = nx.strongly_connected_components if graph.directed else nx.connected_components

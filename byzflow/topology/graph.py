@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, TypeAlias
+from typing import Any
 
 import networkx as nx
 import numpy as np
 
 from byzflow.errors import SpecError
 
-Node: TypeAlias = str | int
-Edge: TypeAlias = tuple[Node, Node]
+Node = str | int
+Edge = tuple[Node, Node]
 MAX_NODES = 10_000
 MAX_EDGES = 2_000_000
 WEIGHT_SUM_TOLERANCE = 1e-9  # rounding error that sums of weights may have
@@ -73,7 +73,7 @@ class Topology:
         """Return the index of a node. Raises SpecError for an unknown node."""
         try:
             return self._indices[node]
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             examples = ", ".join(map(repr, self.nodes[:3]))
             raise SpecError(f"unknown node {node!r} in a graph of {len(self)}: its nodes are {examples}, ...") from None
 

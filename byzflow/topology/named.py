@@ -12,14 +12,13 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from itertools import combinations
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import networkx as nx
 
 from byzflow.errors import SpecError, suggest_names
 from byzflow.topology.graph import MAX_EDGES, Node, Topology
 
-V = TypeVar("V")  # a graph that changes with the round
 MAX_DRAWS = 100
 SPEC_HINT = "write ring, star, complete, k_regular:4 or another name of docs/gossip_reference.md, or a file of edges"
 
@@ -114,7 +113,7 @@ def clusters_edges(n: int, sizes: Any, links: int = 1) -> Iterable[tuple[int, in
     """Join full graphs of these sizes ("4+4+2") in a circle, each to the next by `links` edges."""
     try:
         counts = [int(size) for size in (str(sizes).split("+") if isinstance(sizes, str | int) else sizes)]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise SpecError(f"clusters: expected sizes such as 4+4+2, got {sizes!r}") from None
     if sum(counts) != n or len(counts) < 2 or min(counts) < 1:
         raise SpecError(f"clusters: expected 2 or more sizes >= 1 that sum to n = {n}, got {counts}, sum {sum(counts)}")
@@ -138,7 +137,7 @@ ALIASES = {"complete": "full", "mesh": "full", "path": "line", "watts_strogatz":
 SPEC_PATTERN = re.compile(r"\s*(?P<name>[A-Za-z_0-9-]+)\s*(?::(?P<bare>[^()]*)|\((?P<called>[^()]*)\))?\s*")
 
 
-def build_named_graph(
+def build_named_graph[V](
     spec: str, nodes: tuple[Node, ...], seed: int, varying_graphs: Mapping[str, Callable[..., V]]
 ) -> Topology | V:
     """Return the graph of "name", "name:4", "name:4,0.1" or "name(k=4, beta=0.1)". Raises SpecError."""

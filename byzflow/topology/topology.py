@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import networkx as nx
 from numpy.typing import NDArray
@@ -16,9 +16,7 @@ from byzflow.topology.graph import Node, validate_node_ids
 from byzflow.topology.graph import Topology as Topology
 from byzflow.topology.varying import VARYING_GRAPHS, Varying
 
-Source: TypeAlias = (
-    "str | Topology | Varying | Path | nx.Graph | NDArray[Any] | Sequence[Sequence[Any]] | Callable[[int], Any]"
-)
+type Source = str | Topology | Varying | Path | nx.Graph | NDArray[Any] | Sequence[Sequence[Any]] | Callable[[int], Any]
 
 
 def topology(spec: Source, nodes: int | Sequence[Node] | None = None, seed: int = 0) -> Topology | Varying:

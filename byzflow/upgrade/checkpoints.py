@@ -96,7 +96,7 @@ def read_writer_state(
         best = json.loads(metadata["best"])
         is_reached = best["rounds"] <= saved["rounds"]
         is_own = saved.get("metadata", {}).items() <= metadata.items() and not _contradicts_reports(best, history)
-    except (ModelError, LookupError, ValueError, TypeError):
+    except ModelError, LookupError, ValueError, TypeError:
         return state
     if not is_own:
         warn(f"{model_file} holds the best round of another run, so only the rounds from now on compete")

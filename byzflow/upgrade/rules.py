@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from byzflow.registry.policies import RULE_KEY
 
-Spec = TypeVar("Spec")
 RELEASE_KEY = "auto_release"
 """Up to 0.15, checkpoints had this key beside RULE_KEY."""
 EARLIER_DEFAULTS = {"server": "arc | caf", "gossip": "ios", "linear": "arc | bounded_mean"}
@@ -23,7 +22,7 @@ OPPOSED = 1.0  # the stored `decision` about a sender that is excluded for its d
 F_PARAMETER = re.compile(r"\bf=(\d+)(, )?")
 
 
-def upgrade_spec(spec: Spec) -> Spec | str:
+def upgrade_spec[Spec](spec: Spec) -> Spec | str:
     """Return a stored aggregator with `vetted_mean` in the place of `validated_mean`, which existed up to 0.15."""
     if not isinstance(spec, str):
         return spec

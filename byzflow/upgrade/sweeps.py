@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from byzflow.config.config import Config, is_data_path, replace_keys
 from byzflow.config.foreign_formats import find_reader
@@ -27,7 +27,6 @@ from byzflow.upgrade.configs import apply_earlier_split
 from byzflow.upgrade.people import find_person
 from byzflow.upgrade.rules import EARLIER_DEFAULTS, VALIDATED_MEAN
 
-T = TypeVar("T")
 EARLIER_TRANSLATION = (
     "the stored runs are of an inexact translation by byzflow 0.3 or earlier, with another network and other inputs: "
     "`byzflow sweep --again` trains the experiment of the file"
@@ -55,7 +54,7 @@ class StoredPlan:
     """Today's id of each run that is stored under another one."""
     notes: Sequence[str] = ()
 
-    def rename(self, stored: Mapping[str, T]) -> dict[str, T]:
+    def rename[T](self, stored: Mapping[str, T]) -> dict[str, T]:
         """Return stored entries by today's ids. An entry that has such an id replaces the earlier one of its run."""
         return {self.new_ids[id]: entry for id, entry in stored.items() if id in self.new_ids} | dict(stored)
 

@@ -25,7 +25,7 @@ class Unpickler(pickle._Unpickler):
             return super().find_class(module, name)
         try:
             return super().find_class(module, name)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             if module not in tables.MODULES:
                 raise
         return super().find_class(tables.MODULES[module], name)

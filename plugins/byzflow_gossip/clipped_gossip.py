@@ -52,4 +52,5 @@ class ClippedGossip(BoundedWeightMixing):
         weight = take_in_order(w, order)
         in_nearest_set = weight.cumsum(-1) - weight < w.sum(-1, keepdims=True) - b - WEIGHT_SUM_TOLERANCE
         squares = np.where(in_nearest_set, weight * take_in_order(distances, order) ** 2, 0.0).sum(-1, keepdims=True)
-        return np.where(b > 0, np.sqrt(squares) / np.sqrt(np.where(b > 0, b, 1.0)), np.inf)
+        radii: Floats = np.where(b > 0, np.sqrt(squares) / np.sqrt(np.where(b > 0, b, 1.0)), np.inf)
+        return radii

@@ -97,7 +97,7 @@ class DifferenceMixing(OwnRowAggregator):
             if imprecise.any():
                 squares = squares.copy()
                 squares[imprecise] = self._recompute_squared_distances(gram.source, imprecise)
-        distances = np.sqrt(squares)
+        distances: Floats = np.sqrt(squares)
         return np.where(np.isnan(distances), np.inf, distances)
 
     def _recompute_squared_distances(self, rows: AnyRows, mask: NDArray[np.bool_]) -> Tensor:

@@ -77,7 +77,8 @@ class RayBackend(LinkBackend):
         import ray
 
         options = dict(self.options)
-        bundle, group = options.pop("bundle", -1), options.pop("placement_group", None)
+        bundle = options.pop("bundle", -1)
+        group: Any = options.pop("placement_group", None)
         if not group and get_resource_amounts(self.options):
             group = await self._reserve_group([self.options], f"worker {name!r}")
         if group:

@@ -60,17 +60,9 @@ def _is_cluster_of_another_user() -> bool:
 def restrict_next_cluster() -> None:
     """Make the next cluster of this process listen on 127.0.0.1 only, and require its token.
 
-    By default Ray listens on all interfaces, and runs any code that it receives there. Raises ActorError if this Ray
-    has no tokens: then each user of this machine could run code in the cluster.
+    By default Ray listens on all interfaces, and runs any code that it receives there.
     """
-    from ray import __version__
-
     internals.check_all_names()
-    if not internals.supports_tokens():
-        raise ActorError(
-            f"Ray {__version__} cannot protect a new cluster from other users of this machine: install ray>=2.52 "
-            "(Flower allows it from flwr 1.31 on), or join a cluster of your own by RAY_ADDRESS"
-        )
     settings = {
         "RAY_AUTH_MODE": "token",
         "RAY_AUTH_TOKEN": secrets.token_hex(32),

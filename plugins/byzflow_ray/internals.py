@@ -16,7 +16,7 @@ PRIVATE_NAMES = (
     PrivateNames("ray._private.utils", "get_ray_address_file"),
     PrivateNames("ray._private.ray_constants", "ENABLE_RAY_CLUSTER"),
     PrivateNames("ray._raylet:Config", "initialize"),
-    PrivateNames("ray._raylet:AuthenticationTokenLoader", "instance reset_cache", since=(2, 52)),
+    PrivateNames("ray._raylet:AuthenticationTokenLoader", "instance reset_cache"),
 )
 _REPLACEMENT_LOCK = threading.RLock()
 
@@ -54,10 +54,6 @@ def prevent_metadata_requests() -> Iterator[None]:
             yield
         finally:
             services["start_api_server"], tpu["_get_tpu_metadata"] = originals
-
-
-def supports_tokens() -> bool:
-    return hasattr(import_module("ray._raylet"), "AuthenticationTokenLoader")
 
 
 def reload_security_settings() -> None:

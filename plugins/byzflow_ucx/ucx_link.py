@@ -40,7 +40,7 @@ HEAD_BYTES = 512  # most frames without arrays are one message
 CONNECT_TIMEOUT_S = 30.0  # includes the start of the process
 DEVICES_ENV = "UCX_NET_DEVICES"
 
-_ucxx_by_loop: dict[asyncio.AbstractEventLoop, AsyncGenerator[Any, None]] = {}
+_ucxx_by_loop: dict[asyncio.AbstractEventLoop, AsyncGenerator[Any]] = {}
 
 
 def check_ucx_requirements(is_local: bool, trusted_fabric: bool) -> None:
@@ -74,7 +74,7 @@ async def load_ucxx() -> Any:
     return ucxx
 
 
-async def _run_ucxx() -> AsyncGenerator[Any, None]:
+async def _run_ucxx() -> AsyncGenerator[Any]:
     os.environ.setdefault("UCX_WARN_UNUSED_ENV_VARS", "n")  # ucxx sets variables that its own UCX does not know
     os.environ.setdefault("UCXX_LOG_LEVEL", "ERROR")  # ucxx warns when futures run short, and creates more
     import ucxx
@@ -119,7 +119,7 @@ class UcxLink(Link):
         task = asyncio.create_task(self._send_frame(frame))
         self._send_tasks.add(task)
         task.add_done_callback(self._forget_send_task)
-        await asyncio.wait([task])  # a shield would log an error after a cancellation, since Python 3.14
+        await asyncio.wait([task])  # a shield would log an error after a cancellation
         task.result()
 
     async def recv(self) -> Frame:

@@ -97,7 +97,7 @@ async def _read_reports(reader: asyncio.StreamReader) -> AsyncIterator[Report]:
     try:
         while line := await reader.readline():
             yield msgspec.json.decode(line, type=Report)
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return
 
 

@@ -13,7 +13,6 @@ import warnings
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -30,7 +29,6 @@ from tests.tiers import weekly_except
 from tests.transport.hub_links import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed")]
-RAY_HAS_TOKENS = find_spec("ray") is None or version("ray") != "2.51.1"  # the oldest Ray that byzflow takes has none
 
 
 @dataclass
@@ -54,7 +52,6 @@ def cluster() -> Iterator[ClusterStartEffects]:
         import ray
         import requests
 
-        from byzflow_ray import internals
         from byzflow_ray.cluster import join_cluster
 
         metadata = MetadataMock(Path(folder))
@@ -63,12 +60,7 @@ def cluster() -> Iterator[ClusterStartEffects]:
             patch.setenv(name, value)
         before = set(os.environ.items())
         with mock.patch.object(requests.Session, "send", side_effect=requests.ConnectionError) as send:
-            if RAY_HAS_TOKENS:
-                join_cluster("local")
-            else:
-                with internals.prevent_metadata_requests():
-                    options = {"include_dashboard": False, "log_to_driver": False, "configure_logging": False}
-                    ray.init("local", _node_ip_address="127.0.0.1", **options)
+            join_cluster("local")
         changed = {name for name, _ in before ^ set(os.environ.items())}
         yield ClusterStartEffects(metadata, [call.args[0].url for call in send.call_args_list], changed)
         ray.shutdown()
@@ -190,16 +182,6 @@ def test_a_process_ends_after_a_task_with_an_accelerator() -> None:
     assert len(set(asyncio.run(list_task_pids(2, resources={"TPU": 1})))) == 2
 
 
-@pytest.mark.skipif(RAY_HAS_TOKENS, reason="this Ray has tokens")
-def test_without_tokens_no_cluster_is_started() -> None:
-    from byzflow_ray.cluster import restrict_next_cluster
-
-    with pytest.raises(ActorError, match=r"cannot protect.*ray>=2\.52"):
-        restrict_next_cluster()
-    assert "RAY_AUTH_MODE" not in os.environ
-
-
-@pytest.mark.skipif(not RAY_HAS_TOKENS, reason="this Ray has no tokens")
 def test_a_cluster_that_byzflow_starts_is_for_this_program_alone(tmp_path: Path) -> None:
     """Scheduler and workers listen on this host only, and run no code of a second program."""
     import ray

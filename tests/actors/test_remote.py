@@ -244,13 +244,6 @@ class UntrustedLink(MemoryLink):
 
 
 def test_an_unanswered_cancellation_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    start_timeout = asyncio.timeout
-
-    def start_portable_timeout(delay):
-        assert not asyncio.current_task().cancelling(), "this timeout raises no TimeoutError before Python 3.11.3"
-        return start_timeout(delay)
-
-    monkeypatch.setattr(asyncio, "timeout", start_portable_timeout)
     monkeypatch.setattr(rpc_module, "CANCEL_TIMEOUT_S", 0.2)
 
     async def main() -> None:

@@ -30,7 +30,7 @@ PREREQUISITES = {"staleness": {"latency": 1.0}}
 def is_rejected(make: Any, *arguments: Any, **settings: Any) -> bool:
     try:
         make(*arguments, **settings)
-    except (ByzflowError, msgspec.ValidationError):
+    except ByzflowError, msgspec.ValidationError:
         return True
     return False
 

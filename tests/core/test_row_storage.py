@@ -88,6 +88,7 @@ def test_an_extra_vector_is_held():
         byzflow.aggregate("fltrust", rows, server=alias)
 
 
+@pytest.mark.filterwarnings("ignore:Setting the dtype:DeprecationWarning")
 def test_numpy_rows_keep_their_form():
     arrays = [np.full(64, 3.0, np.float32) for _ in range(5)]
     held_rows = Rows.of([{"w": array} for array in arrays])

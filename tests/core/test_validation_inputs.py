@@ -59,6 +59,7 @@ def test_a_model_with_its_own_loss_gets_the_keys_that_it_names():
     assert ValidationLoss(model, [BATCH])(model) == compute_loss(model, IMAGE, MASK)
 
 
+@pytest.mark.skipif(not hasattr(torch.jit, "trace"), reason="this torch has no TorchScript")
 @pytest.mark.filterwarnings("ignore")  # torch deprecates tracing
 def test_a_model_without_a_signature_gets_its_inputs():
     model = Net()

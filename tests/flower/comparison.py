@@ -239,7 +239,7 @@ def _run_older_api(app: StrategyAndClients, outer: Any, strategy: Any, rounds: i
     for client in range(CLIENTS):
         clients.register(_InProcessClient(client, app))
     server = app.server(client_manager=clients, strategy=outer)
-    server.set_max_workers(1)  # np.load parses with ast, which can raise SystemError in parallel threads on Python 3.11
+    server.set_max_workers(1)  # the clients reply in their order
     server.parameters = outer.initialize_parameters(clients) or ndarrays_to_parameters(app.arrays)
     history = []
     for number in range(1, rounds + 1):

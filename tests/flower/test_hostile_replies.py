@@ -40,7 +40,7 @@ def classify_fedavg_outcome(case: HostileCase) -> str:
     try:
         remaining_distance = measure_target_distance(run_strategy(FedAvg(), make_hostile_grid(case)).arrays)
         return "nothing" if remaining_distance < 1 else "ruins"
-    except (Exception, SystemExit):
+    except Exception, SystemExit:
         return "ends"
 
 

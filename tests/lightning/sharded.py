@@ -9,7 +9,6 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import lightning.pytorch as pl
 import torch
@@ -352,9 +351,6 @@ def collect_refusals() -> dict[str, str]:
         RobustReducer(f=1).attach(divided)
         compute_loss(divided, make_batch(0)).backward()
 
-    with mock.patch.object(FSDPModule, "set_custom_reduce_scatter", create=True):
-        del FSDPModule.set_custom_reduce_scatter
-        old = catch_attach_error(shard_model(make_network()), f=1)
     return {
         "a plain model": catch_attach_error(make_network(), f=1),
         "gather": catch_attach_error(shard_model(make_network()), f=1, trust="gather"),
@@ -363,7 +359,6 @@ def collect_refusals() -> dict[str, str]:
         "tensor parallel": catch_attach_error(split, f=1),
         "watch tensor parallel": catch_error_text(lambda: RankWatch().attach(split)),
         "divide factor": catch_error_text(run_backward_with_divide_factor),
-        "an old torch": old,
     }
 
 

@@ -133,7 +133,7 @@ class StallingModule(pl.LightningModule):
             if case.ending == "stall_timeout":
                 self.get_watch().judge.stall_timeout = STALL_S
             if case.ending == "group":
-                dist.distributed_c10d._set_pg_timeout(timedelta(seconds=4 * STALL_S))
+                dist.set_timeout(timedelta(seconds=4 * STALL_S))
         if case.extra == "diverged" and self.batch == case.batch - 1 and self.global_rank == 0:
             self.net[0].bias.data += 1
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 import pytest
@@ -86,7 +85,6 @@ def test_what_fsdp_cannot_do_is_refused_in_one_line(fsdp_reports: Report) -> Non
     assert messages["tensor parallel"] == messages["watch tensor parallel"]
     assert messages["tensor parallel"].startswith("tensor parallelism")
     assert "set_gradient_divide_factor" in messages["divide factor"]
-    assert re.search(r"FSDP.*torch 2\.9", messages["an old torch"])
     assert not [line for line in messages.values() if "\n" in line]
 
 

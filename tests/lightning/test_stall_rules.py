@@ -80,10 +80,8 @@ def test_equal_stacks_are_grouped_and_an_old_one_is_marked():
     assert "\x1b" not in format_stacks(posts, [1])
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="it collects garbage only between instructions")
-def test_no_garbage_is_collected_while_the_frames_are_read():
-    """A collection lets the training go on, and free the frame that is being read."""
-    has_arrived, may_return, readers = threading.Event(), threading.Event(), []
+def test_the_frames_of_another_thread_end_with_the_innermost():
+    has_arrived, may_return = threading.Event(), threading.Event()
 
     def descend(depth):
         if depth:
@@ -91,22 +89,14 @@ def test_no_garbage_is_collected_while_the_frames_are_read():
         has_arrived.set()
         return may_return.wait()
 
-    def note_reader(*_):
-        readers.append(sys._getframe(1).f_code.co_filename)
-
-    training, thresholds = threading.Thread(target=descend, args=[50]), gc.get_threshold()
+    training = threading.Thread(target=descend, args=[50])
     training.start()
     has_arrived.wait()
-    gc.callbacks.append(note_reader)
-    gc.set_threshold(1)
     try:
         frames = list_running_frames(training.ident)
     finally:
-        gc.set_threshold(*thresholds)
-        gc.callbacks.remove(note_reader)
         may_return.set()
         training.join()
-    assert list_running_frames.__code__.co_filename not in readers
     assert [frame.code.co_name for frame in frames[2:54]] == ["run", *["descend"] * 51]
     assert gc.isenabled()
 
@@ -181,7 +171,7 @@ def test_an_error_is_the_groups_if_it_comes_from_a_wait():
 def test_the_side_group_follows_the_timeout_of_its_group():
     group, device = dist.new_group(timeout=timedelta(seconds=70)), torch.device("cpu")
     assert side_group.get_side_group(group, device).options._timeout == timedelta(seconds=70)
-    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=90), group)
+    dist.set_timeout(timedelta(seconds=90), group)
     assert side_group.get_side_group(group, device).options._timeout == timedelta(seconds=90)
 
 

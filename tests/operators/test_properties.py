@@ -403,7 +403,7 @@ def test_a_narrow_dtype_costs_only_the_rounding_of_the_result(
 @pytest.mark.filterwarnings("ignore::byzflow.errors.NoPrivacy")
 def test_any_valid_parameters_survive_their_spec(entry: Entry, data: st.DataObject, f: int) -> None:
     values = {
-        p.name: data.draw(make_valid_value_strategy(p), p.name)
+        p.name: data.draw(make_valid_value_strategy(p), label=p.name)
         for p in list_parameters(entry.operator)
         if data.draw(make_inclusion_strategy(p))
     }

@@ -5,7 +5,6 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.aggregation.arrays.coordinate_sample import choose_sample
 from byzflow.aggregation.memory.exclusion import list_exclusions
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.engine import kernels
@@ -210,12 +209,3 @@ def test_validation_drops_a_harmful_update_only_for_a_clear_gain():
     assert rule.explain(updates, server_loss=compute_loss).weights.tolist() == [0.25, 0.25, 0.25, 0, 0.25]
     with pytest.raises(RowsError, match="NaN or Inf"):
         rule(updates, server_loss=lambda update: np.nan)
-
-
-def test_the_sample_of_a_large_model_does_not_depend_on_numpys_default_integer(monkeypatch):
-    sizes = np.array([1_250_000] * 4)
-    expected = choose_sample(sizes, np.random.default_rng(0))
-    arange, cumsum = np.arange, np.cumsum
-    monkeypatch.setattr(np, "arange", lambda stop, dtype=np.int32: arange(stop, dtype=dtype))  # as on Windows
-    monkeypatch.setattr(np, "cumsum", lambda values: cumsum(values).astype(np.int32))  # NumPy 1 narrows its scalars
-    np.testing.assert_array_equal(choose_sample(sizes, np.random.default_rng(0)), expected)

@@ -140,7 +140,6 @@ def test_the_source_archive_installs_without_a_compiler(
     """The installation lacks the kernels alone, and gives the same results."""
     (archive,) = SdistBuilder(str(ROOT)).build(directory=str(tmp_path / "sdist"), versions=["standard"])
     with tarfile.open(archive) as source:
-        source.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         source.extractall(tmp_path)
     (folder,) = tmp_path.glob("byzflow-*")
     for name in ("Makefile", "constraints.txt", "README.md", "LICENSE", "docs/conf.py", "tests/docs/test_readme.py"):

@@ -50,7 +50,6 @@ def write_archive(folder: Path, names: Iterable[str], target: Path) -> None:
 
 def extract_archive(archive: Path, folder: Path) -> None:
     with tarfile.open(archive) as file:
-        file.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         file.extractall(folder)
 
 

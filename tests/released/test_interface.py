@@ -60,7 +60,7 @@ def test_the_latest_release_is_not_broken(
     for name in before["names"]:
         try:
             now |= dict(interface_tool.named(name))
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             continue  # `breaks` tells it
     listed_twice = {name for name in before["interface"] if f"{name} VALUE" in before["interface"]}
     differences = [

@@ -87,7 +87,7 @@ def check_program(release: str, group: str, name: str, figures: Any) -> None:
 @pytest.fixture
 def meanings_package(release: str, group: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    # Clients of Flower's older API call np.load, which can fail in parallel threads on Python 3.11.
+    # Clients of Flower's older API train in their order, and not in parallel threads.
     monkeypatch.setattr("flwr.server.Server.max_workers", property(lambda _: 1, lambda *_: None), raising=False)
     import_meanings(release, group)
     yield

@@ -77,7 +77,7 @@ def describe_unpickling_problem(name, attributes):
     """Return why an instance with these attributes would not open today, or would lack one; "" if it is fine."""
     try:
         cls = byzflow.upgrade.Unpickler(io.BytesIO()).find_class(*name.split(":"))
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return "add a row to CLASSES in the upgrade module"
     if not isinstance(cls, type):
         return "is no class"

@@ -37,7 +37,7 @@ def load_both_ways(data):
     objects = [byzflow.upgrade.load(io.BytesIO(data))]
     try:
         return [*objects, pickle.loads(data)]
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return objects
 
 

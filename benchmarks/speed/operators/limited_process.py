@@ -99,7 +99,7 @@ def _limit_memory() -> None:
             available = next(int(line.split()[1]) << 10 for line in lines if line.startswith("MemAvailable"))
         with open("/proc/self/statm") as words:
             used = int(words.read().split()[0]) * resource.getpagesize()
-    except (OSError, StopIteration):
+    except OSError, StopIteration:
         return  # not Linux: no limit
     resource.setrlimit(resource.RLIMIT_AS, (used + int(SHARE_OF_MEMORY * available), resource.RLIM_INFINITY))
 

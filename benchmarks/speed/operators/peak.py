@@ -24,7 +24,7 @@ def multiply_adds() -> Callable[[int], float] | None:
         try:
             subprocess.run(["cc", *flags, Path(__file__).with_suffix(".c"), "-o", library], check=True)
             function = ctypes.CDLL(library).multiply_adds
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             return None
     function.argtypes, function.restype = (ctypes.c_int64, ctypes.c_double), ctypes.c_double
     return lambda count: float(function(count, 0.5))

@@ -130,7 +130,7 @@ def make_cache_clearer() -> Callable[[], Any]:
     """Return a function that reads twice as much memory as the last-level cache holds."""
     try:
         size = int(CACHE.read_text().strip().removesuffix("K")) << 10
-    except (OSError, ValueError):
+    except OSError, ValueError:
         size = 32 << 20
     other = np.ones(min(2 * size, 256 << 20) // 8)
     return other.sum

@@ -290,7 +290,7 @@ class SentUpdates(RoundUpdates):
         unchanged = _convert_array(start[is_infinite], np.zeros(0))
         rows = [unchanged] * (2 * self._receiver.f + 1 - len(self.accepted))
         for arrays in self.accepted.values():
-            values = _convert_array(_convert_array(arrays[name], start)[is_infinite], np.zeros(0))
+            values: Any = _convert_array(_convert_array(arrays[name], start)[is_infinite], np.zeros(0))
             rows.append(np.where(np.isfinite(values), values, unchanged))
             change: Any = _subtract_start(arrays[name], start)
             change[is_infinite] = 0
@@ -465,7 +465,7 @@ def _name_arrays(update: Any) -> Arrays:
         raise RowsError(f"it is a {type(update).__name__}, and no tensor, array, mapping or list")
     try:
         return {SINGLE: update} if isinstance(update, Tensor | np.ndarray) else read_arrays(0, update)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise RowsError("it holds something else than arrays and numbers") from None
 
 

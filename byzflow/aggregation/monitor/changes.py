@@ -189,7 +189,7 @@ def track_directions(states: Sequence[SenderState], rows: Floats) -> None:
 
 def reduce_to_units(rows: Floats) -> Floats:
     """Return unit vectors with MAX_COORDINATES each, also if the number of sampled coordinates changes."""
-    units = np.zeros((len(rows), MAX_COORDINATES), np.float32)
+    units: Any = np.zeros((len(rows), MAX_COORDINATES), np.float32)
     for start in range(0, rows.shape[1], MAX_COORDINATES):
         block = rows[:, start : start + MAX_COORDINATES]
         units[:, : block.shape[1]] += block

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any
 
 from byzflow.aggregation.monitor.update_warnings import Observation
 from byzflow.aggregation.validation.server_loss import Loss
@@ -14,7 +14,6 @@ from byzflow.gram import Floats
 
 Arrays = Mapping[Any, Any]
 Changes = dict[Any, Floats]
-Result = TypeVar("Result")
 
 
 class RoundUpdates(ABC):
@@ -79,6 +78,6 @@ class RoundUpdates(ABC):
         """Return the function from an update to the loss of the next model, whose statistics change like this."""
         return server_loss
 
-    def call_with_loss(self, call: Callable[[Loss], Result], loss: Loss) -> Result:
+    def call_with_loss[Result](self, call: Callable[[Loss], Result], loss: Loss) -> Result:
         """Return `call(loss)`. A host whose loss can fail midway repeats the call."""
         return call(loss)

@@ -92,7 +92,7 @@ def _needs_two_arguments(function: Loss) -> bool:
     inner = unwrap(function, stop=lambda outer: getattr(outer, "__globals__", {}).get("__package__") != "torch.utils")
     try:
         parameters = signature(inner, follow_wrapped=False)
-    except (TypeError, ValueError):  # a built-in function
+    except TypeError, ValueError:  # a built-in function
         return False
     try:
         parameters.bind(None)
@@ -317,6 +317,6 @@ def _read_number(result: Any) -> float:
     """Return a finite number, or else NaN. The aggregator reports an invalid result."""
     try:
         number = float(result.item() if hasattr(result, "item") else np.asarray(result).item())
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         return math.nan
     return number if math.isfinite(number) else math.nan

@@ -58,7 +58,7 @@ def generate_texts(random: np.random.Generator) -> tuple[Tensor, Tensor]:
     arrays = load_arrays("embeddings")
     embeddings = arrays["word_embeddings.weight"]
     topics = embeddings[[pieces.index(topic) for topic in TOPICS]].double()
-    similarities = topics @ functional.normalize(embeddings[common].double()).T
+    similarities = topics @ functional.normalize(embeddings[common.tolist()].double()).T
     related = np.sort(common[similarities.topk(TOPIC_WORDS).indices.numpy()])
     labels = random.integers(len(TOPICS), size=TEXTS)
     shape = TEXTS, TOKENS

@@ -54,7 +54,7 @@ class Clients:
         self.honest = [client for client in range(task.clients) if client not in self.faulty]
         self.answer = int(random.integers(task.classes)) if task.classes else float(self.data.y.min())
         """The output that attackers want for each input."""
-        known = random.integers(len(self.data.y), size=VALIDATION_SAMPLES)
+        known = random.integers(len(self.data.y), size=VALIDATION_SAMPLES).tolist()
         self.attackers_samples = self.data.x[known], self.data.y[known]
         """Their substitute for the server's validation data."""
         arrays = draw_arrays(task, self.data.x.shape[-1], torch.Generator().manual_seed(int(random.integers(2**62))))

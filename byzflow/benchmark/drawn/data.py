@@ -168,7 +168,8 @@ def load_data(task: Task, random: Generator) -> Data:
     inputs, targets, owners = SOURCES[task.data](task, random)
     x = torch.as_tensor(inputs).float()
     y = torch.as_tensor(targets).to(torch.long if task.classes else torch.float32)
-    test, rest = np.split(random.permutation(len(y)), [min(len(y) // 4, MAX_TEST_SAMPLES)])
+    order: Any = random.permutation(len(y))  # it indexes arrays and tensors
+    test, rest = np.split(order, [min(len(y) // 4, MAX_TEST_SAMPLES)])
     if task.has_rare_classes:
         rest = rest[(y.numpy()[rest] >= RARE_CLASSES) | (random.random(len(rest)) < RARE_SHARE)]
     validation, train = np.split(rest, [VALIDATION_SAMPLES])
@@ -228,7 +229,8 @@ def _draw_owners(task: Task, y: np.ndarray, random: Generator) -> np.ndarray:
     """Return the client of each sample. A client with too few gets some from the largest one."""
     labels = _compute_strata(task, y)
     if task.alpha == ONE_CLASS:
-        return labels % task.clients
+        by_class: np.ndarray = labels % task.clients
+        return by_class
     shares = random.dirichlet(np.full(task.clients, task.alpha), size=labels.max() + 1)
     if task.is_unequal:
         shares *= random.lognormal(0, SIZE_SPREAD, task.clients)

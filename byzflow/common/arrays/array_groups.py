@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -13,7 +13,6 @@ from torch import Tensor
 from byzflow.common.arrays.numerics import BLOCK_ELEMENTS
 from byzflow.common.torch_internals import flatten_tensors
 
-Key = TypeVar("Key")
 MAX_JOINED_ELEMENTS = 1 << 13  # the copy of a larger array takes longer than the calls that it saves
 
 
@@ -25,7 +24,7 @@ def can_join(array: Any) -> bool:
     return bool(dtype.kind == "f" or dtype == np.int64)
 
 
-def group_arrays(arrays: Mapping[Key, Any]) -> list[list[Key]]:
+def group_arrays[Key](arrays: Mapping[Key, Any]) -> list[list[Key]]:
     """Return the keys in their order, as runs of small arrays of one dtype and device that `can_join` accepts.
 
     Each other array is alone. A group has at most `BLOCK_ELEMENTS` numbers, so its copy stays in the cache.
@@ -33,13 +32,13 @@ def group_arrays(arrays: Mapping[Key, Any]) -> list[list[Key]]:
     return group_by_type(map(_describe_array, arrays, arrays.values()))
 
 
-def _describe_array(key: Key, array: Any) -> tuple[Key, int, Hashable]:
+def _describe_array[Key](key: Key, array: Any) -> tuple[Key, int, Hashable]:
     if isinstance(array, Tensor):
         return key, array.numel(), (array.dtype, array.device) if can_join(array) else None
     return key, array.size, array.dtype.char if can_join(array) else None
 
 
-def group_by_type(forms: Iterable[tuple[Key, int, Hashable]]) -> list[list[Key]]:
+def group_by_type[Key](forms: Iterable[tuple[Key, int, Hashable]]) -> list[list[Key]]:
     """Do the same for the key, the size and the type of each array. One whose type is None stays alone."""
     groups: list[list[Key]] = []
     group_type = None
@@ -67,7 +66,7 @@ def join_group(arrays: Any, keys: Sequence[Any]) -> Any:
         return flatten_tensors(parts)
 
 
-def split_group(joined: Any, arrays: Any, keys: Sequence[Key]) -> dict[Key, Any]:
+def split_group[Key](joined: Any, arrays: Any, keys: Sequence[Key]) -> dict[Key, Any]:
     """Return views of a result of `join_group`, with the shapes of these arrays."""
     if len(keys) == 1:
         return {keys[0]: joined.reshape(arrays[keys[0]].shape)}

@@ -5,14 +5,13 @@ from __future__ import annotations
 import cmath
 import math
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-Array = TypeVar("Array", Tensor, NDArray[Any])
 # A block of float32 fits into a second-level cache.
 BLOCK_ELEMENTS = 1 << 17
 BITS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -65,7 +64,7 @@ def _split_for_widening(values: Tensor) -> Sequence[Tensor]:
     return values.chunk(-(-values.numel() // BLOCK_ELEMENTS), values.shape.index(max(values.shape)))
 
 
-def select_lower_median(stacked: Array) -> Array:
+def select_lower_median[Array: (Tensor, NDArray[Any])](stacked: Array) -> Array:
     """Return the lower median along the first axis. Each element of the result is a value of some row."""
     ordered = stacked.sort(0).values if isinstance(stacked, Tensor) else np.sort(stacked, axis=0)
     median: Array = ordered[(len(stacked) - 1) // 2]

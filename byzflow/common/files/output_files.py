@@ -197,5 +197,5 @@ def is_torn_line(line: str, previous: str) -> bool:
 def is_complete_line(line: str | bytes) -> bool:
     try:
         return isinstance(json.loads(line), dict)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False

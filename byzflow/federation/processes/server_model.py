@@ -78,7 +78,7 @@ class ServerModel:
             raise FederationError("the server has no server_loss")
         try:
             state = self.compute_state_after_step(-step if updates else step)
-        except (ModelError, NonFiniteRows):  # the workers' vectors are at fault, and must not end the run
+        except ModelError, NonFiniteRows:  # the workers' vectors are at fault, and must not end the run
             return math.inf
         return self.server_loss(state["vector"])
 

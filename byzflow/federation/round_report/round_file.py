@@ -211,7 +211,7 @@ def _read_rounds(path: Path, done: int) -> tuple[list[bytes], list[tuple[int, fl
         lines = [line for line in file if line.endswith(b"\n")]
     try:
         return lines, list(takewhile(lambda entry: entry[0] < done, map(parse, lines))) if done else []
-    except (ValueError, LookupError, TypeError, msgspec.MsgspecError):
+    except ValueError, LookupError, TypeError, msgspec.MsgspecError:
         raise SpecError(f"{path} holds something other than the rounds of a run: use another file") from None
 
 

@@ -237,7 +237,7 @@ class Attacker:
                     vector = rows[index if len(rows) > index else 0]
                 else:
                     vector = await self.call_node(method, honest, index, f, *extras)
-            except (WorkerDied, Stopped, ExtraError, SpecError):  # wrong settings of the attack end the run
+            except WorkerDied, Stopped, ExtraError, SpecError:  # wrong settings of the attack end the run
                 raise
             except Exception as error:
                 self.report_error(error, t)

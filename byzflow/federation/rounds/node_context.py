@@ -215,7 +215,7 @@ class NodeContext:
                 self._round_start = t, await self._call_node("get_parameters")  # the step may change the model in place
             vector = self._validate_vector(await self._call_node(self.participant.train), t)
             return self._results.setdefault(("train", t), vector) if self.again else vector
-        except (WorkerDied, Stopped):
+        except WorkerDied, Stopped:
             raise
         except Exception as error:
             self._report_error(error, t)
@@ -337,7 +337,7 @@ class NodeContext:
             return
         try:
             await call_node(self.participant.node, self.participant.take, step, limit=self.limit)
-        except (WorkerDied, Stopped):
+        except WorkerDied, Stopped:
             raise
         except Exception as error:
             self._report_error(error, t)
@@ -437,7 +437,7 @@ class NodeContext:
     async def _read_model(self) -> Any:
         try:
             return await self._call_node("get_parameters")
-        except (WorkerDied, Stopped):
+        except WorkerDied, Stopped:
             raise
         except Exception:
             return None  # `train` has already reported the error

@@ -71,5 +71,5 @@ class ModelSlot:
     def _read(self) -> tuple[dict[str, Tensor], dict[str, str]]:
         try:
             return read_model_file(self._file)
-        except (ModelError, NewerFormat):
+        except ModelError, NewerFormat:
             return {}, {}

@@ -267,7 +267,7 @@ def _parse_metric(value: Any) -> float | None:
     """Return a node's metric as a number, also from a tensor with one element; None if it is not a number."""
     try:
         return None if isinstance(value, str | bytes) else float(value)
-    except (TypeError, ValueError, OverflowError, RuntimeError):
+    except TypeError, ValueError, OverflowError, RuntimeError:
         return None
 
 

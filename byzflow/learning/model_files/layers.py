@@ -44,7 +44,7 @@ def describe_layers(module: nn.Module) -> str | None:
     """Return the layers as JSON; None unless the module is an `nn.Sequential` of known layers without hooks."""
     try:
         return json.dumps(_describe_layer(module))
-    except (ModelError, TypeError):
+    except ModelError, TypeError:
         return None
 
 

@@ -44,7 +44,7 @@ def read_leaf(paths: Iterable[Path], options: ReadOptions) -> Samples:
             raise DataError(f"{path} is not a LEAF file with users and user_data: {format_error(error)}") from None
     try:
         inputs, labels = np.array(x, dtype=np.float32), np.array(y)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise DataError("LEAF's samples are not numeric: turn them into numbers in a function of your own") from None
     return _to_samples(path, inputs, labels, np.array(groups) if options.group else None, options)
 

@@ -340,7 +340,8 @@ def select_rows(column: Column, rows: NDArray[np.bool_]) -> Column:
 def _as_array(column: Column) -> NDArray[Any]:
     """Return the value of each row. Numbers that are whole become integers."""
     if isinstance(column, Words):
-        return np.take(np.array([*column.words, "None"], object), column.codes)
+        words: NDArray[Any] = np.take(np.array([*column.words, "None"], object), column.codes)
+        return words
     return column.values.astype(np.int64) if _is_whole(column.values) else column.values
 
 

@@ -123,7 +123,7 @@ def _open_image(file: Any, source: str, index: int) -> Iterator[Any]:
                     Image.open(stream) as image,
                 ):
                     yield image
-    except (DataError, MemoryError):
+    except DataError, MemoryError:
         raise
     except Exception as error:  # a broken file raises almost any
         name = _name_image(file, source, index)

@@ -6,7 +6,7 @@ import copy
 from collections.abc import Mapping, MutableMapping
 from dataclasses import fields, is_dataclass
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -15,10 +15,8 @@ from byzflow.common.devices import CPU, choose_device
 from byzflow.errors import ModelError
 from byzflow.layout import supports_float64
 
-Module = TypeVar("Module", bound=nn.Module)
 
-
-def move_module(module: Module, device: str | torch.device | None) -> Module:
+def move_module[Module: nn.Module](module: Module, device: str | torch.device | None) -> Module:
     """Move a module to the device of a name, and return it. With None it stays where it is.
 
     Raises SpecError as `choose_device`, and ModelError for float64 on a device without it.

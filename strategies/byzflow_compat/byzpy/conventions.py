@@ -5,11 +5,9 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Coroutine
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from byzflow.errors import FederationError, GraphError
-
-AsyncFunction = TypeVar("AsyncFunction", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 
 class InvalidId(FederationError, ValueError):
@@ -26,7 +24,9 @@ class WrongCaller(GraphError, RuntimeError):
     """Raised for a call that cannot work from where it is made. ByzPy's programs catch RuntimeError."""
 
 
-def accept_alias(alias: str, name: str) -> Callable[[AsyncFunction], AsyncFunction]:
+def accept_alias[AsyncFunction: Callable[..., Coroutine[Any, Any, Any]]](
+    alias: str, name: str
+) -> Callable[[AsyncFunction], AsyncFunction]:
     """Return a decorator that lets a coroutine function take its argument `name` as `alias`, too."""
 
     def decorate(function: AsyncFunction) -> AsyncFunction:
@@ -48,7 +48,7 @@ def can_call(function: Callable[..., Any], *args: Any, **kwargs: Any) -> bool:
     """Return whether the arguments fit a function's signature. All fit a function whose signature is unknown."""
     try:
         signature = inspect.signature(function)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return True
     try:
         signature.bind(*args, **kwargs)

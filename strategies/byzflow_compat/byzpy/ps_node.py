@@ -63,7 +63,8 @@ def command(
         overrides.append(f"federation.rounds={rounds}")
     if kind is not None:
         byzantine = {member["id"] for member in members if member.get("type") == "byzantine"} - {id}
-        overrides.append(f"nodes.byzantine={sorted({*byzantine, *([id] if kind == 'byzantine' else [])})}")
+        byzantine.update([id] if kind == "byzantine" else [])
+        overrides.append(f"nodes.byzantine={sorted(byzantine)}")
     node_id = "server" if id is None else str(id)
     with open_node_log(node_id, err=as_json) as log:
         run_node(config, node_id, overrides, keys, plain, as_json, log)

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from logging import getLogger
-from typing import Any, TypeVar
+from typing import Any
 
 import networkx as nx
 
@@ -32,7 +32,6 @@ from byzflow_compat.messages import SEND_TIMEOUT_S, make_node_context
 from byzflow_compat.red.nodes import Message
 from byzflow_compat.red.waits import Waits
 
-T = TypeVar("T")
 STOP = "STOP"
 NODE_FAILURE = "NODE_FAILURE"
 MIN_GRAPH_NODES = 2
@@ -167,7 +166,7 @@ class TopologyManager:
         take = partial(make_node_context(node_id, None, self.network).take, header, timeout)
         try:
             received = self._run_on_loop(self._waits.wait_for_message(node_id, round, timeout is None, take))
-        except (MessageTimeout, TimeoutError):
+        except MessageTimeout, TimeoutError:
             return None
         message: Message = received.value
         return message
@@ -229,13 +228,13 @@ class TopologyManager:
         while len(unread):  # senders may wait for room there
             await unread.take()
 
-    def _run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _run_on_loop[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         try:
             return self._loop.run(coroutine).result()
-        except (GraphError, CancelledError):
+        except GraphError, CancelledError:
             raise Stopped("the federation was stopped") from None
 
-    def _call_on_loop(self, call: Callable[..., T], *arguments: Any) -> T:
+    def _call_on_loop[T](self, call: Callable[..., T], *arguments: Any) -> T:
         """Run a call on the event loop, because networks belong to it."""
 
         async def invoke() -> T:

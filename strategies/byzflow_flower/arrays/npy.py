@@ -168,6 +168,6 @@ def _parse_header(text: bytes) -> _Header:
     descr = header["descr"].decode()
     try:
         dtype = np.dtype("O" if "O" in descr else descr)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise BadArray(f"has the unknown dtype {descr!r}") from None
     return _Header(dtype, shape, header["fortran"] == b"True")

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
-Record = TypeVar("Record", ArrayRecord, MetricRecord, ConfigRecord)
 
-
-def select_records(content: RecordDict, kind: type[Record]) -> dict[str, Record]:
+def select_records[Record: (ArrayRecord, MetricRecord, ConfigRecord)](
+    content: RecordDict, kind: type[Record]
+) -> dict[str, Record]:
     """Return the records of one kind. Flower's `array_records` and the like check and store each record again."""
     return {name: record for name, record in content.items() if isinstance(record, kind)}
 

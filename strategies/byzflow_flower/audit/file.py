@@ -58,7 +58,7 @@ def _identify_line(line: bytes) -> tuple[str, int, str]:
     try:
         record = json.loads(line)
         return str(record["step"]), int(record["round"]), str([record.get("time"), record["nodes"]])
-    except (ValueError, TypeError, LookupError, RecursionError):
+    except ValueError, TypeError, LookupError, RecursionError:
         return "", 0, ""
 
 

@@ -11,21 +11,20 @@ from contextlib import closing, contextmanager, redirect_stdout
 from dataclasses import dataclass, field
 from functools import partial
 from logging.handlers import BufferingHandler
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from byzflow.actors.pool import ActorPool, ActorPoolConfig
 from byzflow.actors.subtask import SubTask
 from byzflow.common.blocking import BlockingLoop
 from byzflow.errors import ActorError, ByzflowError, format_error
 
-T = TypeVar("T")
 log = logging.getLogger("byzflow")
 RoundCallback = Callable[[int, int], None]
 """Gets the number of a finished round, and the number of all rounds."""
 
 
 @dataclass(frozen=True, eq=False)
-class Run(Generic[T]):
+class Run[T]:
     """One training run. `cost` is its expected duration, relative to the other runs."""
 
     attack: str
@@ -48,7 +47,7 @@ class RunListener(Protocol):
 
 
 @contextmanager
-def start_runs(
+def start_runs[T](
     runs: Sequence[Run[T]], workers: ActorPoolConfig | None, listener: RunListener
 ) -> Iterator[Callable[[Run[T]], T]]:
     """Yield a function that waits for a run, and returns its result or raises its error.

@@ -79,7 +79,7 @@ def load_app(folder: Path, run_config: str = "") -> App:
         components = {name: str(app_table["components"][name]) for name in ("serverapp", "clientapp")}
     except (OSError, ValueError) as error:
         raise ByzflowError(f"{folder} holds no Flower app: {format_error(error)}; {CREATE_APP}") from None
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         reason = "its pyproject.toml has no [tool.flwr.app.components]"
         raise ByzflowError(f"{folder} holds no Flower app: {reason}; {CREATE_APP}") from None
     config = dict(_flatten_config(app_table.get("config", {})))
@@ -243,7 +243,7 @@ def _run_trial(app: App, plan: Plan, attack: str, aggregator: str, scratch: str,
     ):
         try:
             app.server(grid, context)
-        except (NoLoss, OwnLoop):  # the clients need no evaluation, so its failure is no fault
+        except NoLoss, OwnLoop:  # the clients need no evaluation, so its failure is no fault
             raise
         except Exception as error:
             client.raise_if_all_failed()  # without replies, most apps fail too
@@ -360,6 +360,6 @@ def _parse_run_config(run_config: str) -> dict[str, Any]:
         return dict(
             _flatten_config(tomllib.loads("\n".join(match[0] for match in SETTING_PATTERN.finditer(run_config))))
         )
-    except (OSError, ValueError):
+    except OSError, ValueError:
         expected = "\"key=value key='text'\" or a TOML file"
         raise SpecError(f"--run-config must be {expected}, got {run_config[:100]!r}") from None

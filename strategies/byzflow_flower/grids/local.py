@@ -183,9 +183,9 @@ class LocalGrid(Grid):
         return message_id
 
     def pull_messages(
-        self, message_ids: Iterable[str] | None = None, *, reply_to_message_ids: Iterable[str] | None = None
+        self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
     ) -> list[Message]:
-        """Return the replies to these messages, or to all. Each is returned once. Flower 1.43 uses the second name."""
+        """Return the replies to these messages, or to all. Each is returned once. Flower 1.42 has the second name."""
         wanted = list_pulled_ids(message_ids, reply_to_message_ids)
         if wanted is None:
             wanted = list(self._replies)

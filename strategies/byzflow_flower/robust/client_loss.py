@@ -14,7 +14,6 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
 from byzflow import Operator
-from byzflow.aggregation.round.updates import Result
 from byzflow.aggregation.validation.server_loss import Loss
 from byzflow.common.attributes import StoredPart
 from byzflow.common.global_rngs import fork_global_rngs
@@ -147,7 +146,7 @@ class Validators(StoredPart):
             with suppress(_ValidatorsFailed):
                 self(model)
 
-    def repeat_until_consistent(self, aggregate: Callable[[Loss], Result], loss: Loss) -> Result:
+    def repeat_until_consistent[Result](self, aggregate: Callable[[Loss], Result], loss: Loss) -> Result:
         """Return the result of an aggregation in which no validator has failed. Each repetition has fewer of them."""
         if self._grid is None:
             self._drop_nodes(dict.fromkeys(self.settings.nodes, "a copy of Robust has no grid until its next round"))

@@ -22,7 +22,7 @@ from byzflow.aggregation.monitor.update_warnings import Observation
 from byzflow.aggregation.participation import find_common_rejection
 from byzflow.aggregation.round.loss_calls import LossCalls
 from byzflow.aggregation.round.receiver import Receiver, RoundFacts
-from byzflow.aggregation.round.updates import Changes, Result, RoundUpdates
+from byzflow.aggregation.round.updates import Changes, RoundUpdates
 from byzflow.aggregation.validation.server_loss import MAX_VALIDATED, SERVER_LOSS, Loss
 from byzflow.common.attributes import StoredPart
 from byzflow.common.text.name_lists import join_names
@@ -261,7 +261,7 @@ class _Replies(RoundUpdates):
     def make_loss(self, server_loss: Loss, statistics: Changes) -> Loss:
         return UpdateLoss(server_loss, self._model, {**self._loss_buffers, **add_changes(self._model.sent, statistics)})
 
-    def call_with_loss(self, call: Callable[[Loss], Result], loss: Loss) -> Result:
+    def call_with_loss[Result](self, call: Callable[[Loss], Result], loss: Loss) -> Result:
         validators = self._host.validators
         return call(loss) if validators is None else validators.repeat_until_consistent(call, loss)
 

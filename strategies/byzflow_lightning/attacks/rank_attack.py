@@ -122,7 +122,7 @@ class RankAttack:
         inputs = add_local_inputs(self._attack, inputs, model, directions, gradients=True)
         try:
             rows, self.memory = run_attack_by_sender(self._attack, honest, inputs, self.memory)
-        except (NonFiniteRows, NotEnoughSenders):
+        except NonFiniteRows, NotEnoughSenders:
             rows = len(own) * [self._split(torch.full_like(vectors[0], torch.nan))]
         for rank, row in zip(self._attackers, rows, strict=True):
             vectors[rank] = self._flatten(row)

@@ -26,7 +26,7 @@ class SkippedOutput(dict[str, Any]):
         return key == "loss" or super().__contains__(key)
 
     def get(self, key: str, default: Any = None) -> Any:
-        return self[key] if key in self else default  # noqa: SIM401
+        return self[key] if key in self else default
 
 
 class ModuleHooks:

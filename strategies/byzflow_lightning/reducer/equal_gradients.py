@@ -78,10 +78,10 @@ class EqualGradients:
 
     def _add_gradient(self, parameter: Tensor, gradient: Tensor | None) -> None:
         """Autograd calls this also in `torch.autograd.grad`, and before the program's own hooks."""
-        unwrap = getattr(torch.func, "debug_unwrap", torch.as_tensor)  # of a Jacobian's `vmap`, from torch 2.7 on
         if gradient is not None:
             with suppress(RuntimeError):  # other batched gradients cannot be read
-                self._sums[parameter] += float(unwrap(gradient).detach().abs().sum(dtype=torch.float32))
+                plain = torch.func.debug_unwrap(gradient)  # of a Jacobian's `vmap`
+                self._sums[parameter] += float(plain.detach().abs().sum(dtype=torch.float32))
 
 
 def _has_magnitudes(values: Tensor) -> bool:

@@ -11,13 +11,12 @@ from typing import Any
 import torch
 from torch import nn
 
-from byzflow.common.torch_internals import FSDP_MODULES, list_flattened_shapes
+from byzflow.common.torch_internals import list_flattened_shapes
 from byzflow.errors import SpecError
 
 
 def find_fsdp_modules(model: nn.Module, class_name: str) -> list[Any]:
-    fsdp_modules = [sys.modules.get(path) for path in FSDP_MODULES]
-    classes = tuple(getattr(fsdp, class_name) for fsdp in fsdp_modules if hasattr(fsdp, class_name))
+    classes = getattr(sys.modules.get("torch.distributed.fsdp"), class_name, ())
     return [module for module in model.modules() if isinstance(module, classes)]
 
 

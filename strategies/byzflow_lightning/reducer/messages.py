@@ -61,5 +61,5 @@ def _make_decoder(schema: Any) -> msgspec.msgpack.Decoder[Any]:
 def _decode_or_none(data: bytes, schema: Any) -> Any:
     try:
         return _make_decoder(schema).decode(data)
-    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+    except msgspec.MsgspecError, RecursionError, UnicodeDecodeError:
         return None

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 
 from byzflow.common.torch_internals import call_before_functional_collectives
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 METHOD_PREFIXES = ("all", "barrier", "broadcast", "gather", "recv", "reduce", "scatter", "send")
 FUNCTIONAL_PREFIXES = (*METHOD_PREFIXES, "batch_p2p", "irecv", "isend")
 _listeners: list[Callable[[], None] | None] = [None]  # the last one counts; a GPU's backward pass has its own thread
@@ -48,7 +47,7 @@ def _run_exchange(function: Callable[..., Any], /, *args: Any, **kwargs: Any) ->
         raise
 
 
-def hide_collectives(function: Function) -> Function:
+def hide_collectives[Function: Callable[..., Any]](function: Function) -> Function:
     """Mark a function whose collective operations every rank reaches, also after a failed step."""
 
     @wraps(function)

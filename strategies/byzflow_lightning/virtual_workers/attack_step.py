@@ -106,7 +106,7 @@ class AttackStep:
         state = self.state.setdefault("attack", {})
         try:
             rows, next_state = run_attack(attack, honest, inputs, state)
-        except (NonFiniteRows, NotEnoughSenders):
+        except NonFiniteRows, NotEnoughSenders:
             if follows_clock(attack):
                 state["round"] = state.get("round", 0) + 1
             return self.f * [{name: torch.full_like(tensor, torch.nan) for name, tensor in honest[0].items()}]

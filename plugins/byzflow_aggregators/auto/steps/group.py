@@ -32,7 +32,7 @@ def find_useless_group(updates: Updates, directions: Directions, harms: Harms, s
     min_gain = LossSizes.from_state(state).useful_gain
     for group in iterate_groups(directions.sample[judged], np.random.default_rng(state.sample_seed)):
         gains = state.recent_gain[judged[group]]
-        mean_gain = gains.sum() / max(np.count_nonzero(gains), 1)  # some have not had their turn
+        mean_gain = gains.sum() / max(int(np.count_nonzero(gains)), 1)  # some have not had their turn
         if mean_gain * len(group) / updates.n <= min_gain:
             is_member[judged[group[: updates.f]]] = True
             break

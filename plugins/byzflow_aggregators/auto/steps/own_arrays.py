@@ -230,7 +230,7 @@ class _Family:
         """Return the claims that count. A sender may do what more than f senders have done."""
         last_claim = max(self._track_top(LAST_CLAIM, self.claims.max(0)), FIRST_CLAIM)
         is_granted: Mask = (self.claims >= FIRST_CLAIM) & (self.claims <= last_claim)
-        counts = is_granted.sum(0)
+        counts = is_granted.sum(0, dtype=np.float64)
         is_modest = counts <= self.max_claim_ratio * self._track_top(CLAIMED_ARRAYS, counts)
         self.table[(is_granted & is_modest).any(1), HAS_MODEST_OWNER] = 1
         is_reserved = (self.table[:, HAS_MODEST_OWNER] > 0) & (self.table[:, CLAIMANTS] > 1)

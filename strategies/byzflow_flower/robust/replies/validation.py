@@ -13,7 +13,7 @@ from functools import cached_property
 from itertools import chain
 from logging import getLogger
 from statistics import mode
-from typing import Any, TypeVar
+from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from numpy.typing import NDArray
@@ -37,7 +37,6 @@ from byzflow_flower.robust.replies.claims import as_float
 from byzflow_flower.robust.replies.server_model import ServerModel
 
 logger = getLogger("flwr")  # Flower's own
-Record = TypeVar("Record", ArrayRecord, MetricRecord)
 REPORTED = "reported"  # the record with the metrics of a client of the older API
 MAX_TRACEBACK_CHARS = 100_000
 MAX_FROZEN_CHARS = 170_000  # the checksums of 10,000 arrays
@@ -116,7 +115,7 @@ class ReplyValidator:
         sent = self.model.sent if step == "train" else None
         try:
             reply = _parse_reply(message, weighted_by, sent)
-        except (BadReply, BadArray):
+        except BadReply, BadArray:
             return False
         return sent is None or not sent.describe_non_finite_update(reply.arrays)
 
@@ -238,7 +237,7 @@ def _parse_reply(message: Message, weighted_by: str, sent: SentModel | None) -> 
     return Reply(message, metrics_name, metrics, examples, arrays_name, arrays)
 
 
-def get_only_record(message: Message, kind: type[Record]) -> tuple[str, Record]:
+def get_only_record[Record: (ArrayRecord, MetricRecord)](message: Message, kind: type[Record]) -> tuple[str, Record]:
     """Return the only record of this kind in the message, with its name. Raises BadReply for none or several."""
     records = list(select_records(message.content, kind).items())
     if len(records) != 1:

@@ -88,11 +88,11 @@ class Scores:
 
         Unlike that function, it accepts replies that differ in their metrics.
         """
-        claims = []
+        claims: list[dict[str, Any]] = []
         for content in contents:
             records = select_records(content, MetricRecord).values()
             claims.append(dict(next((record.items() for record in records if weighted_by in record), ())))
-        weights = np.array([as_float(values.pop(weighted_by)) for values in claims])  # type: ignore[arg-type]
+        weights = np.array([as_float(values.pop(weighted_by)) for values in claims])
         means = MetricRecord()
         for name, clients, numbers in self._list_common_metrics(claims):
             means[name] = _match_form(compute_clipped_mean(numbers, weights[clients], f=0), claims[clients[0]][name])

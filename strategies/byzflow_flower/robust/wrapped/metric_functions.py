@@ -7,12 +7,11 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from logging import getLogger
 from statistics import mode
-from typing import Any, TypeVar
+from typing import Any
 
 from flwr.serverapp.exception import AggregationError, InconsistentMessageReplies
 
 logger = getLogger("flwr")  # Flower's own
-Item = TypeVar("Item")
 MetricFunction = Callable[..., Any]
 DATA_ERRORS = (
     *(AggregationError, InconsistentMessageReplies, ArithmeticError, AssertionError, AttributeError),
@@ -43,7 +42,7 @@ def patch_metric_functions(strategies: Iterable[Any], name: str, stand_in: Metri
                 attributes[name] = function
 
 
-def call_with_fallbacks(
+def call_with_fallbacks[Item](
     function: MetricFunction,
     sent: Sequence[Item],
     list_medians: Callable[[], Sequence[Item]],

@@ -39,7 +39,7 @@ class Supply(IntEnum):
 def find_length(loader: Any) -> int | None:
     try:
         return len(loader)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return None
 
 

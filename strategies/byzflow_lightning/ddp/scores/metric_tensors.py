@@ -63,7 +63,7 @@ def decode_state(message: dict[str, list[EncodedTensor]] | None, metric: Any) ->
         for key, parts in message.items():
             device = "cpu" if key in on_cpu else metric.device
             state[key] = [_decode_tensor(*part).to(device) for part in parts]
-    except (KeyError, ValueError, RuntimeError, TypeError):
+    except KeyError, ValueError, RuntimeError, TypeError:
         return None
     return state
 

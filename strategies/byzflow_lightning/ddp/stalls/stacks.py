@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 import sysconfig
 from collections import Counter, defaultdict
@@ -41,24 +40,13 @@ class Frame(NamedTuple):
 
 
 def list_running_frames(thread_id: int) -> list[Frame]:
-    """Return the frames of another thread, with the innermost one last.
-
-    Python 3.11 may collect garbage while it creates a frame's object. That lets the other thread return from the
-    frame, so `f_back` would read freed memory, and `_current_frames` can deadlock.
-    """
-    must_pause = sys.version_info < (3, 12) and gc.isenabled()
-    if must_pause:
-        gc.disable()
-    try:
-        frames = []
-        frame = sys._current_frames().get(thread_id)
-        while frame is not None and frame.f_code.co_name != FIT_METHOD:  # launchers differ above it
-            frames.append(_copy_frame(frame, frame.f_lineno, frame.f_lasti))
-            frame = frame.f_back
-        return frames[::-1]
-    finally:
-        if must_pause:
-            gc.enable()
+    """Return the frames of another thread, with the innermost one last."""
+    frames = []
+    frame = sys._current_frames().get(thread_id)
+    while frame is not None and frame.f_code.co_name != FIT_METHOD:  # launchers differ above it
+        frames.append(_copy_frame(frame, frame.f_lineno, frame.f_lasti))
+        frame = frame.f_back
+    return frames[::-1]
 
 
 def list_error_frames(error: BaseException) -> list[Frame]:

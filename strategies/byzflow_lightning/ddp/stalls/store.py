@@ -122,7 +122,7 @@ class StoreClient:
                     is_connected = True
                 self._call_store(*call)
                 self.replies += 1
-            except (RuntimeError, msgspec.MsgspecError):
+            except RuntimeError, msgspec.MsgspecError:
                 self.has_failed = True
             self._is_idle.set()
         self._store = None  # this closes the connection; DDP's hook keeps the watch after its training

@@ -149,7 +149,8 @@ class FlatBuffers:
     def _compare(self, first: Tensor, second: Tensor) -> NDArray[np.bool_]:
         """Return for each buffer whether two flat vectors differ in any of its bits."""
         differs = view_as_bytes(first).numpy() != view_as_bytes(second).numpy()
-        return np.logical_or.reduceat(differs, self._starts)
+        by_buffer: NDArray[np.bool_] = np.logical_or.reduceat(differs, self._starts)
+        return by_buffer
 
 
 def _view_as_items(flat: Tensor) -> NDArray[Any]:

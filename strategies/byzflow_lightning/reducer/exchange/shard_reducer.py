@@ -44,8 +44,6 @@ class ShardReducer:
         if self._fsdp2_modules:
             mesh = get_device_mesh(model)
             self.group, self.hybrid_mesh = mesh.get_group(mesh.ndim - 1), mesh if mesh.ndim > 1 else None
-            if not hasattr(self._fsdp2_modules[0], "set_custom_reduce_scatter"):
-                raise SpecError(f"robust FSDP needs torch 2.9 or newer, got {torch.__version__}")
         else:
             modules = find_fsdp_modules(model, "FullyShardedDataParallel")
             for module in modules:

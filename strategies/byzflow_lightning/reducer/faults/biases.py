@@ -54,7 +54,7 @@ class BiasLog:
     def add_aggregation(self, result: Aggregation, layout: Layout) -> None:
         entries = result.state[HISTORY]
         scalars = stack_entries(entries, COLUMNS + SCALARS)[:, COLUMNS:]
-        max_persistence = MIN_REPORTED_PERSISTENCE + CHANCE_PERSISTENCE / max(scalars[:, WIDTH].max(), 1)
+        max_persistence = MIN_REPORTED_PERSISTENCE + CHANCE_PERSISTENCE / max(float(scalars[:, WIDTH].max()), 1)
         if scalars[:, PERSISTENCE].max() > max_persistence and not self._has_reported_drift:
             self._has_reported_drift = True
             if self._fault_log.is_writer:

@@ -166,7 +166,7 @@ def _connect_ranks(prefix: str, rank: int, n: int, sockets: Sockets, stack: Exit
             accepted = {name: stack.enter_context(link) for link, name in arrivals}
         sockets |= {higher: accepted[f"{prefix}/{higher}/{rank}".encode()] for higher in range(rank + 1, n)}
         yield any(_get_user(link) != os.geteuid() for link in sockets.values())
-    except (OSError, KeyError):
+    except OSError, KeyError:
         yield True
 
 

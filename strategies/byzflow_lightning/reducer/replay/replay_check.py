@@ -134,15 +134,11 @@ class ReplayLog:
                 log.warning("replay_every: %s", self.notices[key])
 
 
-def check_replayable(model: nn.Module, group: dist.ProcessGroup | None = None) -> None:
-    """Raise SpecError for a model that no step could replay."""
+def check_replayable(group: dist.ProcessGroup | None = None) -> None:
+    """Raise SpecError if no step could be replayed."""
     check_private_names(torch_internals.REPLAY_NAMES)
     if dist.get_world_size(group) < 2:
         raise SpecError("replay_every compares 2 ranks or more, got 1: remove it, or use more devices")
-    if is_sharded(model) or torch_internals.can_skip_compiled_code():
-        return
-    if any(map(torch_internals.get_compiled_attribute, model.modules())):
-        raise SpecError(f"replay_every needs torch 2.6 for a compiled model, got {torch.__version__}: upgrade torch")
 
 
 class ReplayCheck:
@@ -152,7 +148,7 @@ class ReplayCheck:
     """
 
     def __init__(self, ddp: nn.Module, model: nn.Module, group: dist.ProcessGroup, replay_log: ReplayLog) -> None:
-        check_replayable(model, group)
+        check_replayable(group)
         self._model = model
         self._group = group
         self._log = replay_log
@@ -304,12 +300,12 @@ class ReplayCheck:
         compared = record.list_operations(vote.is_decided | (votes >= majority))
         backward = sum(operation.is_backward for operation in compared)
         outcome = Outcome(len(compared) - backward, backward, bitwise=len(record.list_operations(vote.is_decided)))
-        for row in np.flatnonzero(vote.is_lost)[:1]:
+        for row in np.flatnonzero(vote.is_lost)[:1].tolist():
             error = np.nanmin([by_reference[voter].errors[row] for voter in voters])
             outcome.other_bits = self._describe_difference(record, row, error)
             outcome.needs_repetition = record.places[row] not in self._unusual_places
         votes = sum(comparison.differs for comparison in comparisons)
-        for row in np.flatnonzero(votes >= needed)[:1]:
+        for row in np.flatnonzero(votes >= needed)[:1].tolist():
             error = min(comparison.errors[row] for comparison in comparisons if comparison.differs[row])
             outcome.difference = self._describe_difference(record, row, error)
             outcome.needs_repetition = True

@@ -208,7 +208,7 @@ def make_older_server(strategy):
     for number in range(1, 6):
         clients.register(InProcess(str(number)))
     server = Server(client_manager=clients, strategy=strategy)
-    server.set_max_workers(1)  # on Python 3.11, np.load can raise SystemError in parallel threads
+    server.set_max_workers(1)  # the clients train in their order
     return server
 
 

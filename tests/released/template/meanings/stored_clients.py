@@ -45,7 +45,7 @@ def store():
         clients.register(Named(name))
     strategy = legacy.Robust(make_older(fraction_evaluate=0.0), "auto", f=1, audit_file="audit.jsonl")
     server = Server(client_manager=clients, strategy=strategy)
-    server.set_max_workers(1)  # on Python 3.11, np.load can raise SystemError in parallel threads
+    server.set_max_workers(1)  # the clients train in their order
     server.fit(5, None)
 
     write_visits(4)
