@@ -11,10 +11,11 @@ from unittest import mock
 
 from flwr.app import Message
 from flwr.serverapp import Grid
+from flwr.serverapp.strategy import strategy_utils
 
 from byzflow_flower.internals import set_server_identity, stamp_message
 
-POLL_S = 3  # as in Flower's deployment
+POLL_S = 1  # as in Flower's loop
 
 
 class ClockGrid(Grid):
@@ -59,6 +60,8 @@ class ClockGrid(Grid):
             stack.enter_context(
                 mock.patch("byzflow_flower.robust.waits.downloads.PATIENCE_S", None)
             )  # a pull takes no time
+            if hasattr(strategy_utils, "monotonic"):  # from 1.43 on, Flower's loop polls by itself
+                stack.enter_context(mock.patch.multiple(strategy_utils, monotonic=self.monotonic, sleep=self.sleep))
             yield
 
     def get_node_ids(self) -> list[int]:

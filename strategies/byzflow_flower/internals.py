@@ -27,7 +27,7 @@ HTTP_GRID = "flwr.superlink.grid.http_grid"
 GRID_NAMES = (
     PrivateNames("flwr.app:Metadata", "_message_id _run_id _src_node_id"),
     PrivateNames("flwr.app:Array", "_chunks", since=(1, 41)),
-    PrivateNames(HTTP_GRID, "pull_objects PullAppMessagesRequest", since=(1, 41), is_optional=True),
+    PrivateNames(HTTP_GRID, "pull_objects", since=(1, 41), is_optional=True),
     PrivateNames(f"{HTTP_GRID}:HttpGrid", "_runtime_client _client", since=(1, 41), is_optional=True),
     PrivateNames("flwr.supercore.run:Run", "create_empty", since=(1, 41)),
     PrivateNames("flwr.supercore.task_identity:TaskIdentity.__class__", "node_id run_id task_id", since=(1, 41)),
@@ -39,6 +39,7 @@ CHECK_REPLIES_STEP = "_check_and_log_replies"
 LAST_LOG_MESSAGES = ("[SUMMARY]", "Strategy execution finished")
 RUN_ID = 1
 SERVER_NODE_ID = 1
+NODE_UNAVAILABLE = 5  # the code of the error that Flower's loop makes in the name of a node that has left
 
 
 def check_flower() -> None:
@@ -112,15 +113,24 @@ def list_arrivals(pull: Any, ids: list[str]) -> dict[str, Callable[[list[str]], 
     if module is None or getattr(pull, "__func__", None) is not module.HttpGrid.pull_messages:
         return None
     client = pull.__self__._runtime_client
-    response = client.PullMessages(module.PullAppMessagesRequest(message_ids=ids))
-    pull_messages: Any = module.HttpGrid.pull_messages
-    pulls: dict[str, Callable[[list[str]], Iterable[Message]]] = {}
-    for message, tree in zip(response.messages_list, response.message_object_trees, strict=True):
-        single = type(response)(messages_list=[message], message_object_trees=[tree])
+    responses = []
+
+    def pull_from(answer: Callable[[Any], Any], ids: list[str]) -> Any:
         grid = copy(pull.__self__)
         grid._client = copy(client)
-        grid._client.PullMessages = lambda request, single=single: single
-        pulls[message.metadata.reply_to_message_id] = partial(pull_messages, grid)
+        grid._client.PullMessages = answer
+        return module.HttpGrid.pull_messages(grid, ids)
+
+    def keep_response(request: Any) -> Any:
+        responses.append(client.PullMessages(request))
+        return type(responses[0])()
+
+    pull_from(keep_response, ids)  # Flower builds the request, whose fields depend on its version
+    pulls: dict[str, Callable[[list[str]], Iterable[Message]]] = {}
+    for response in responses:
+        for message, tree in zip(response.messages_list, response.message_object_trees, strict=True):
+            single = type(response)(messages_list=[message], message_object_trees=[tree])
+            pulls[message.metadata.reply_to_message_id] = partial(pull_from, lambda request, single=single: single)
     return pulls
 
 

@@ -87,6 +87,11 @@ def make_grid(n: int = CLIENTS, hostile: Mapping[int, ClientApp] | None = None, 
     return LocalGrid({100 + place: (hostile or {}).get(place, honest) for place in range(n)}, **options)
 
 
+def is_untrained(result):
+    """Without a step, Flower's result has the first model, or no arrays in earlier versions."""
+    return not result.arrays or result.arrays == make_initial_model()
+
+
 def run_strategy(strategy: Strategy, on: Any, rounds: int = 3, arrays: ArrayRecord | None = None) -> Result:
     return strategy.start(on, arrays or make_initial_model(), num_rounds=rounds)
 

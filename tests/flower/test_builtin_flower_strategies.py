@@ -115,7 +115,7 @@ def test_one_counter_of_batches_ends_differential_privacy_in_flower() -> None:
     def make_private_fedavg():
         return DifferentialPrivacyServerSideFixedClipping(FedAvg(), 0.0, 0.5, CLIENTS)
 
-    with pytest.raises(TypeError, match="Cannot cast ufunc 'multiply'"):
+    with pytest.raises((TypeError, ValueError), match=r"Cannot cast ufunc 'multiply'|floating-point dtype"):
         run_strategy(make_private_fedavg(), make_grid(), arrays=make_initial_model(steps=np.array([1, 2])))
     model = run_strategy(
         Robust(make_private_fedavg(), "median", f=1), make_grid(), arrays=make_initial_model(steps=np.array([1, 2]))

@@ -23,6 +23,7 @@ from tests.flower import comparison
 from tests.flower.comparison import StrategyAndClients, run_app
 from tests.flower.federation import (
     CLIENTS,
+    is_untrained,
     make_client,
     make_grid,
     make_initial_model,
@@ -203,9 +204,8 @@ def test_malicious_clients_do_not_choose_a_value_when_honest_ones_are_missing(ca
     assert (
         measure_target_distance(run_strategy(Robust(MetricScaledFedAvg("metrics", "factor"), f=2), clients).arrays) < 1
     )
-    assert not run_strategy(
-        Robust(MetricScaledFedAvg("metrics", "factor"), f=2), GridWithLostReplies(clients, lost=range(103, 107))
-    ).arrays
+    grid = GridWithLostReplies(clients, lost=range(103, 107))
+    assert is_untrained(run_strategy(Robust(MetricScaledFedAvg("metrics", "factor"), f=2), grid))
     assert re.search(r"round 1 changes nothing.*KeyError", caplog.text)
 
 

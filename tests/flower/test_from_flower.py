@@ -12,6 +12,7 @@ from byzflow_flower import Robust
 from tests.flower.faulty_clients import reply_with_far_model
 from tests.flower.federation import (
     CLIENTS,
+    is_untrained,
     make_client,
     make_grid,
     make_initial_model,
@@ -79,7 +80,7 @@ def test_bulyan_of_flowers_selects_once() -> None:
 
 
 def test_bulyan_of_flowers_keeps_the_model_for_ever_with_too_few_clients() -> None:
-    assert not run_strategy(Bulyan(num_malicious_nodes=2), make_grid(), 3).arrays
+    assert is_untrained(run_strategy(Bulyan(num_malicious_nodes=2), make_grid(), 3))
     with pytest.raises(FederationError, match=r"7 nodes.*bulyan\(f=2\) needs 11"):
         run_strategy(Robust(FedAvg(), "bulyan", f=2), make_grid(), 3)
 

@@ -44,7 +44,7 @@ def test_a_hung_client_costs_two_timeouts_and_is_named(caplog, tmp_path):
     assert grid.now == 2 * TIMEOUT_S + 5 * ROUND_S
     assert count_updates(strategy) == [4] * 6
     assert {audit.basis["f"] for audit in strategy.audit} == {1}
-    assert [time for time, node, _ in grid.sent if node == 10] == [0, 100, 200, 317]
+    assert [time for time, node, _ in grid.sent if node == 10] == [0, 100, 200, 312]
     assert sum("no step waits for Leeds" in line for line in list_warnings(caplog)) == 1
     for source in strategy, tmp_path / "audit.jsonl":
         assert "Leeds" in make_verdict(source).training["delays"]
@@ -161,8 +161,8 @@ def test_a_grid_that_cannot_push_waits_as_before(push):
             self.push_messages = push
             return replies
 
-    strategy = Robust(FedAvg())
-    run_on_clock(strategy, make_clock_grid({10: lose_until(400)}, kind=SendingGrid), 3)
+    strategy = Robust(OwnLoop())
+    run_on_clock(strategy, make_clock_grid({10: lose_until(150)}, kind=SendingGrid), 3)
     assert count_updates(strategy) == [4, 4, 5]
 
 
@@ -172,7 +172,7 @@ def test_the_log_names_the_missing_nodes_while_a_step_waits(caplog):
     copies = []
     with caplog.at_level("INFO", "flwr"):
         grid = make_clock_grid({11: 500})
-        run_on_clock(strategy, grid, 1, timeout=None, evaluate_fn=lambda *_: copies.append(pickle.dumps(strategy)))
+        run_on_clock(strategy, grid, 1, timeout=math.inf, evaluate_fn=lambda *_: copies.append(pickle.dumps(strategy)))
     waits = [line for line in caplog.messages if "still waiting" in line]
     assert waits == [f"train: after {minutes} min, still waiting for node 11" for minutes in (3, 6)]
     assert "node 11 took 8 min" in make_verdict(pickle.loads(copies[-1])).training["delays"]

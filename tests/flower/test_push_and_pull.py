@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from flwr.app import ConfigRecord
-from flwr.serverapp.strategy import FedAvg, Strategy
+from flwr.serverapp.strategy import FedAvg, Strategy, strategy_utils
 
 from byzflow.errors import FederationError, SpecError
 from byzflow_flower import AttackedGrid, LocalGrid, Robust
@@ -24,11 +24,13 @@ def clock(monkeypatch):
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     monkeypatch.setattr(local, "time", clock)
     monkeypatch.setattr(pushed_round, "monotonic", clock.monotonic)
+    monkeypatch.setattr(strategy_utils, "monotonic", clock.monotonic, raising=False)
+    monkeypatch.setattr(strategy_utils, "sleep", lambda seconds: setattr(clock, "now", clock.now + seconds))
     return clock
 
 
 class PollingGrid:
-    """Turns Flower's calls into those of a loop that pushes, and then pulls once a second."""
+    """Turns the calls of Flower before 1.43 into those of its later loop, which pushes, and pulls once a second."""
 
     def __init__(self, grid, clock):
         self.grid, self.clock = grid, clock

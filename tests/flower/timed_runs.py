@@ -7,13 +7,13 @@ from flwr.serverapp.strategy import FedAvg, Result
 from benchmarks.accuracy.clock_grid import ClockGrid
 
 USUAL_S = {"train": 20, "evaluate": 3}
-ROUND_S = 24  # the grid polls every 3 seconds
+ROUND_S = 23
 TIMEOUT_S = 100
 
 
 class OwnLoop(FedAvg):
     def start(self, driver, arrays, rounds, timeout):
-        assert type(driver) is ClockGrid
+        assert isinstance(driver, ClockGrid)
         for number in range(1, rounds + 1):
             replies = self.exchange(driver, self.configure_train(number, arrays, ConfigRecord(), driver), timeout)
             arrays, _ = self.aggregate_train(number, replies)

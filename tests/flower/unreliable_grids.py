@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from byzflow_flower import LocalGrid
 from tests.flower.federation import make_client, make_grid, make_initial_model
 
 
-class GridWithLostReplies(Grid):
+class GridWithLostReplies(LocalGrid):
     """A grid on which the replies of some nodes never arrive."""
 
     def __init__(self, inside, lost):
+        super().__init__(inside._apps)
         self.inside, self.lost = inside, lost
 
     def send_and_receive(self, messages, *, timeout=None):
@@ -24,12 +24,6 @@ class GridWithLostReplies(Grid):
 
     def get_node_ids(self):
         return self.inside.get_node_ids()
-
-    def raise_not_implemented(self, *args, **kwargs):
-        raise NotImplementedError
-
-    set_run = create_message = push_messages = pull_messages = raise_not_implemented
-    run = property(raise_not_implemented)
 
 
 class SuperLinkStopped(Exception):

@@ -200,9 +200,9 @@ class AttackedGrid(Grid):
         pushed.pending_ids.update(filter(None, ids))  # a SuperLink gives a refused message no id
         return ids
 
-    def pull_messages(self, reply_to_message_ids: Iterable[str] | None = None, **options: Any) -> Iterable[Message]:
+    def pull_messages(self, message_ids: Iterable[str] | None = None, **options: Any) -> Iterable[Message]:  # type: ignore[override]
         """Return replies, of which the attackers' are replaced. The arguments are those of the wrapped grid."""
-        wanted = list_pulled_ids(options.pop("message_ids", None), reply_to_message_ids)
+        wanted = list_pulled_ids(message_ids, options.pop("reply_to_message_ids", None))
         rounds = {message_id: pushed for pushed in self._pushed_rounds for message_id in pushed.pending_ids}
         if wanted is None:
             arrived = self.grid.pull_messages(**options)

@@ -109,7 +109,8 @@ def _raise_if_untrained(run: RobustRun, f: int) -> None:
 
 def _attach_grace(run: RobustRun, grid: Any) -> None:
     if run.grace is not None and grid is not None:
-        run.grace.attach(grid, run.stragglers, partial(run.reply_validator.is_usable, run.wrapped.weighted_by_key))
+        is_usable = partial(run.reply_validator.is_usable, run.wrapped.weighted_by_key)
+        run.grace.attach(grid, run.stragglers, is_usable, run.uses_flower_loop)
 
 
 def _prepare_flower_loop(
@@ -128,5 +129,15 @@ def _prepare_flower_loop(
         call.set_argument("evaluate_fn", run.trail.record_results(evaluate))
     if evaluate is not None or steps is not None or _needs_final_loss(run):
         run.trail.last_round = call.get_argument("num_rounds")
+    if (should_stop := call.get_argument("should_stop")) is not None:
+        call.set_argument("should_stop", partial(_stop_early, run, should_stop, steps.finished if steps else 0))
     if steps is not None:
         steps.prepare_call(call)
+
+
+def _stop_early(run: RobustRun, should_stop: Callable[..., bool], resumed: int, number: int, result: Result) -> bool:
+    """Ask the app whether this round is the last. A checkpoint has no model of the rounds before its own."""
+    if number < resumed or not should_stop(number, result):
+        return False
+    run.trail.last_round = number
+    return True

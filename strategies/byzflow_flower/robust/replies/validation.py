@@ -31,6 +31,7 @@ from byzflow_flower.arrays.records import select_records
 from byzflow_flower.arrays.sent_model import SentModel, describe_non_finite
 from byzflow_flower.audit.round_audit import NO_REPLY as NO_REPLY
 from byzflow_flower.audit.round_audit import Rejection
+from byzflow_flower.internals import NODE_UNAVAILABLE
 from byzflow_flower.robust.nodes.participants import Participants
 from byzflow_flower.robust.nodes.sizes import ReportedSizes
 from byzflow_flower.robust.replies.claims import as_float
@@ -142,8 +143,8 @@ def _parse_replies(
     unanswered = Counter(asked)
     for message in messages:
         node = message.metadata.src_node_id
-        if message.has_error() and node not in unanswered:
-            continue  # the SuperLink's own error for a lost node, which gets "no reply" below
+        if message.has_error() and (node not in unanswered or message.error.code == NODE_UNAVAILABLE):
+            continue  # Flower's own error for a lost node, which gets "no reply" below
         if not unanswered[node]:
             # Not malformed, because f counts one reply per request: repeated replies must not use it up.
             rejected.append(Rejection(node, "it was not asked, or has answered already", malformed=False))

@@ -16,6 +16,7 @@ from flwr.app import Message
 from byzflow import Operator
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.errors import ArgumentError, SpecError
+from byzflow_flower.internals import find_loop_timeout
 from byzflow_flower.robust.waits.stragglers import (
     Step,
     Stragglers,
@@ -53,7 +54,11 @@ def prepare_grace(seconds: Any, strategy: object, f: int) -> Grace | None:
 
 
 class Grace:
-    """Takes the place of the grid's `send_and_receive` for the steps of one `Robust`. Other messages pass."""
+    """Takes the place of the grid's `send_and_receive` for the steps of one `Robust`. Other messages pass.
+
+    From version 1.43 on, Flower's loop pushes a step, and waits for the ids that it got. So that push lasts until the
+    step ends, and returns only the ids with a reply in time.
+    """
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
@@ -64,7 +69,9 @@ class Grace:
         self._pauses: dict[str, tuple[float, float]] = {}  # by step: when a node that gets free would be late again
         self._attachments = ExitStack()
 
-    def attach(self, grid: Any, stragglers: Stragglers, is_usable: Callable[[str, Message], bool]) -> None:
+    def attach(
+        self, grid: Any, stragglers: Stragglers, is_usable: Callable[[str, Message], bool], in_flower_loop: bool
+    ) -> None:
         """End the steps on this grid early, until `close`. Raises SpecError for a grid that cannot."""
         grid = unwrap_grid(grid)
         if is_local_grid(grid):
@@ -78,7 +85,7 @@ class Grace:
         def exchange(send: Callable[..., Any], messages: Iterable[Message], *, timeout: float | None = None) -> Any:
             messages = list(messages)
             step = stragglers.step
-            if step is None or not _list_types(messages) <= _list_types(step.messages):
+            if step is None or not _belong_to(step, messages):
                 return send(messages, timeout=timeout)
             if len(messages) < min(self._needed, len(step.messages)) and "batches" not in self._warned:
                 self._warned.add("batches")
@@ -91,6 +98,16 @@ class Grace:
             except NotImplementedError:
                 raise SpecError("grace needs the grid's push_messages and pull_messages: remove grace") from None
 
+        def push(send: Callable[..., Any], messages: Iterable[Message]) -> Any:
+            messages = list(messages)
+            step = stragglers.step
+            if step is None or step.has_grace or not _belong_to(step, messages):
+                return send(messages)
+            step.collected = exchange(send, messages, timeout=find_loop_timeout(None))
+            return [reply.metadata.reply_to_message_id for reply in step.collected]
+
+        if in_flower_loop:
+            intercept_method(grid, "push_messages", push, self._attachments)
         if grid is not self.grid and not intercept_method(grid, "send_and_receive", exchange, self._attachments):
             raise SpecError("grace needs the grid's own send_and_receive, which is replaced: remove grace")
         self.grid = grid
@@ -159,5 +176,6 @@ class Grace:
         return not self._validators.isdisjoint(owing.union(message.metadata.dst_node_id for message in unsent))
 
 
-def _list_types(messages: Iterable[Message]) -> set[str]:
-    return {message.metadata.message_type for message in messages}
+def _belong_to(step: Step, messages: Iterable[Message]) -> bool:
+    types = {message.metadata.message_type for message in step.messages}
+    return all(message.metadata.message_type in types for message in messages)

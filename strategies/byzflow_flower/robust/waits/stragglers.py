@@ -62,6 +62,7 @@ class Step:
     pushed_ids: set[str] = field(default_factory=set)  # by `grace`
     next_notice_s: float = FIRST_NOTICE_S
     has_grace: bool = False
+    collected: list[Message] | None = None  # by `grace`, until the loop pulls them
 
     def list_missing(self) -> list[int]:
         return sorted({message.metadata.dst_node_id for message in self.messages}.difference(self.arrivals))
@@ -341,6 +342,9 @@ class Stragglers:
     def _watch_pull(self, pull: Callable[..., Iterable[Message]], *args: Any, **kwargs: Any) -> Any:
         """Return what the grid pulls. In the older API, each client's thread calls this."""
         step = self.step
+        if step is not None and step.collected:
+            replies, step.collected = step.collected, None
+            return replies
         replies = list(pull(*args, **kwargs))
         self._record_collected_replies([*args, *kwargs.values()], replies)
         if step is None or step.has_grace:  # `grace` pulls all its replies itself

@@ -1,0 +1,71 @@
+"""What Flower's own loop does in its later versions: it stops early, and gives up on a node that has left."""
+
+import hashlib
+import json
+from inspect import signature
+
+import pytest
+from flwr.app import MetricRecord
+from flwr.serverapp.strategy import FedAvg, Strategy
+
+from benchmarks.accuracy.clock_grid import ClockGrid
+from byzflow_flower import Robust
+from byzflow_flower.audit.round_audit import NO_REPLY
+from tests.flower.federation import make_grid, make_initial_model
+from tests.flower.timed_runs import TIMEOUT_S, make_clock_grid, run_on_clock
+from tests.flower.unreliable_grids import train_until_interrupted
+
+pytestmark = pytest.mark.skipif("should_stop" not in signature(Strategy.start).parameters, reason="an earlier Flower")
+
+
+def stop_after_three(number, result):
+    return number == 3
+
+
+def read_lines(file):
+    return [json.loads(line) for line in file.read_text().splitlines()]
+
+
+def test_a_run_that_stops_early_has_its_final_score(tmp_path):
+    Robust(FedAvg(), audit_file=tmp_path / "audit.jsonl").start(
+        make_grid(),
+        make_initial_model(),
+        9,
+        evaluate_fn=lambda number, arrays: MetricRecord({"score": number}),
+        should_stop=stop_after_three,
+    )
+    training = [line for line in read_lines(tmp_path / "audit.jsonl") if line["step"] == "train"]
+    assert len(training) == 3
+    assert training[-1]["basis"]["final_metrics"] == {"score": 3}
+
+
+def test_a_resumed_run_stops_where_an_undisturbed_one_does(tmp_path):
+    def make_strategy():
+        return Robust(FedAvg(), checkpoint=tmp_path / "run", audit_file=tmp_path / "audit.jsonl")
+
+    def note_and_stop(number, result):
+        seen[number] = result.arrays
+        return stop_after_three(number, result)
+
+    seen = {}
+    expected = Robust(FedAvg()).start(make_grid(), make_initial_model(), 9, should_stop=note_and_stop)
+    undisturbed = dict(seen)
+    train_until_interrupted(make_strategy(), at=3, rounds=9, should_stop=stop_after_three)
+    for asked in [2, 3], [3]:  # the second start finds a finished run
+        seen.clear()
+        result = make_strategy().start(make_grid(), make_initial_model(), 9, should_stop=note_and_stop)
+        assert result.arrays == expected.arrays
+        assert seen == {number: undisturbed[number] for number in asked}
+        digest = hashlib.sha256((tmp_path / "run" / "global_model.safetensors").read_bytes()).hexdigest()
+        assert read_lines(tmp_path / "audit.jsonl")[-1]["basis"]["model_sha256"] == digest
+
+
+def test_a_node_that_leaves_is_missing_and_has_not_failed():
+    class LeavingGrid(ClockGrid):
+        def get_node_ids(self):
+            return [node for node in super().get_node_ids() if node != 10 or self.now < 5]
+
+    strategy, grid = Robust(FedAvg()), make_clock_grid({10: None}, kind=LeavingGrid)
+    run_on_clock(strategy, grid, 1)
+    assert grid.now < TIMEOUT_S
+    assert [(entry.node_id, entry.reason) for entry in strategy.audit[0].rejected] == [(10, NO_REPLY)]
