@@ -130,7 +130,7 @@ def list_arrivals(pull: Any, ids: list[str]) -> dict[str, Callable[[list[str]], 
     for response in responses:
         for message, tree in zip(response.messages_list, response.message_object_trees, strict=True):
             single = type(response)(messages_list=[message], message_object_trees=[tree])
-            pulls[message.metadata.reply_to_message_id] = partial(pull_from, lambda request, single=single: single)
+            pulls[message.metadata.reply_to_message_id] = partial(pull_from, partial(lambda one, request: one, single))
     return pulls
 
 

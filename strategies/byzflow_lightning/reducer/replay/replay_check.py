@@ -312,7 +312,7 @@ class ReplayCheck:
         votes = sum(comparison.has_drifted for comparison in comparisons)
         outcome.has_drifted = vote.has_hidden_cause or bool(np.any(votes >= needed))
         votes = sum(comparison.has_other_inputs for comparison in comparisons)
-        for row in np.flatnonzero(votes >= needed)[:1]:
+        for row in np.flatnonzero(votes >= needed)[:1].tolist():
             operation = record.operations[record.owners[row]]
             if not operation.is_backward:  # there, rounding alone can lead to other gradients
                 outcome.other_inputs = self._name_layer(operation.layer)
