@@ -40,7 +40,7 @@ def compute_row_weights(
     shares = _sum_row_gradients(columns, x) if rule is None else rule.shares(x.cpu().numpy())
     count = x.shape[1]
     if layout.total is not None:  # sums over shards must be finite, so shards without shares are counted
-        sums = np.append(np.zeros(len(x)) if shares is None else shares, [count, shares is None])
+        sums = np.concatenate([np.zeros(len(x)) if shares is None else shares, [count, shares is None]])
         *_, count, unknown = sums = layout.everywhere(torch.from_numpy(sums))[0].numpy()
         shares = None if unknown else sums[:-2]
     if shares is None:

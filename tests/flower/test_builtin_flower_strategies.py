@@ -17,6 +17,7 @@ from flwr.serverapp.strategy import (
 from byzflow_flower import Robust
 from tests.flower.federation import (
     CLIENTS,
+    is_untrained,
     make_client,
     make_grid,
     make_initial_model,
@@ -102,7 +103,7 @@ def test_one_crash_stops_differential_privacy_in_flower() -> None:
         return DifferentialPrivacyServerSideFixedClipping(FedAvg(), 0.0, 100.0, CLIENTS)
 
     hostile = {3: make_client(raise_out_of_memory)}
-    assert not run_strategy(make_private_fedavg(), make_grid(hostile=hostile)).arrays  # no round was aggregated
+    assert is_untrained(run_strategy(make_private_fedavg(), make_grid(hostile=hostile)))
     assert (
         measure_target_distance(
             run_strategy(Robust(make_private_fedavg(), "median", f=1), make_grid(hostile=hostile)).arrays

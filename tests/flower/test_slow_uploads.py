@@ -208,8 +208,9 @@ def test_a_superlink_is_asked_for_all_replies_at_once_and_uploads_block_none():
             objects |= {key: part.deflate() for key, part in get_all_nested_objects(reply).items()}
 
     def pull_messages(request):
-        polls.append(len(request.message_ids))
-        ready = [replies.pop(key) for key in request.message_ids if key in replies]
+        ids = request.message_ids if hasattr(request, "message_ids") else request.reply_to_message_ids.vals
+        polls.append(len(ids))
+        ready = [replies.pop(key) for key in ids if key in replies]
         trees = map(get_object_tree, ready)
         return http_grid.PullAppMessagesResponse(messages_list=map(message_to_proto, ready), message_object_trees=trees)
 

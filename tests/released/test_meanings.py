@@ -6,6 +6,7 @@ import json
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -20,6 +21,7 @@ from tests.released.record import TEMPLATE
 from tests.released.releases import FOLDER, LATEST_RELEASE, ROOT, import_program
 from tests.tiers import weekly_case
 
+FLOWER_LOOP = "flwr.serverapp.strategy.strategy_utils"
 FILES = [
     file
     for file in sorted(FOLDER.glob(f"*/{MEANINGS}/*.json"))
@@ -89,6 +91,9 @@ def meanings_package(release: str, group: str, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     # Clients of Flower's older API train in their order, and not in parallel threads.
     monkeypatch.setattr("flwr.server.Server.max_workers", property(lambda _: 1, lambda *_: None), raising=False)
+    # Programs simulate a clock in `time`, from which Flower's later loop has imported its functions.
+    monkeypatch.setattr(f"{FLOWER_LOOP}.monotonic", lambda: time.monotonic(), raising=False)
+    monkeypatch.setattr(f"{FLOWER_LOOP}.sleep", lambda seconds: time.sleep(seconds))
     import_meanings(release, group)
     yield
     for name in [name for name in sys.modules if name.partition(".")[0] == MEANINGS]:

@@ -76,7 +76,7 @@ MALFORMED: Mapping[str, Mod] = {
     "wrong_keys": wrong_keys,
     "no_arrays": _make_record_mod(lambda record: {}),
     "extra_array": _make_record_mod(lambda record: {**record, "extra": Array(np.zeros(1, np.float32))}),
-    "wrong_shapes": _make_values_mod(lambda values: np.append(values, 0).astype(values.dtype)),
+    "wrong_shapes": _make_values_mod(lambda values: np.append(values, np.zeros(1, values.dtype))),
     "integers": _make_values_mod(lambda values: values.astype(np.int64)),
     "all_nan": _make_values_mod(lambda values: values * np.nan if values.dtype.kind == "f" else values),
     "truncated": _make_bytes_mod(lambda array: array.data[:-1]),

@@ -39,6 +39,9 @@ def forget_stream_states(loaders: Iterable[Any]) -> None:
     for loader in filter(is_stateful, loaders):
         dataset = getattr(loader, "dataset", loader)
         if ("datasets", "IterableDataset") in map(identify_class, type(dataset).__mro__):
-            dataset.load_state_dict({})
+            try:
+                dataset.load_state_dict({})
+            except KeyError:  # from datasets 5.3 on, which applies a state only once
+                continue
             if getattr(loader, "persistent_workers", False):  # they have copies of the stream, and this ends them
                 loader.load_state_dict({})

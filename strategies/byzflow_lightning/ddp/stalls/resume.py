@@ -88,7 +88,7 @@ def _read_generators(device: torch.device) -> Generators:
     states = {
         "cpu": torch.get_rng_state(),
         "python": torch.from_numpy(np.array(random.getstate()[1], np.int64)),
-        "numpy": torch.from_numpy(np.append(numpy_keys, numpy_position).astype(np.int64)),
+        "numpy": torch.from_numpy(np.array([*numpy_keys, numpy_position], np.int64)),
     }
     if device.type != "cpu":
         states[device.type] = torch.get_device_module(device).get_rng_state(device)

@@ -5,7 +5,7 @@ from unittest import mock
 
 import numpy as np
 from flwr.serverapp import Grid
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAvg, strategy_utils
 
 from byzflow_flower import Robust
 
@@ -47,7 +47,8 @@ class SlowGrid(Grid):
 def run(seconds, **options):
     grid = SlowGrid(seconds)
     strategy = Robust(FedAvg(fraction_evaluate=0.0), "median", f=1, **options)
-    with mock.patch.multiple("time", monotonic=lambda: grid.now, sleep=grid.sleep):
+    clock = {"monotonic": lambda: grid.now, "sleep": grid.sleep}
+    with mock.patch.multiple("time", **clock), mock.patch.multiple(strategy_utils, create=True, **clock):
         result = strategy.start(grid, make_arrays(w=np.zeros(2)), num_rounds=4, timeout=TIMEOUT)
     missing = [[entry.node_id for entry in audit.rejected] for audit in strategy.audit]
     return {"w": result.arrays["w"].numpy(), "missing": missing, "timeouts": grid.now // TIMEOUT}
