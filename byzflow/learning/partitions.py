@@ -183,7 +183,7 @@ def _split_by_dominant_label(
     rest = rng.permutation(np.setdiff1d(np.arange(len(labels)), np.concatenate(parts)))
     owner = np.full(len(rest), -1)  # -1: no node
     owner[: nodes * (size - quota)] = np.arange(nodes * (size - quota)) % nodes
-    owner_label = np.append(preferred, -1)  # the label that the owner prefers; the last entry is for no node
+    owner_label = np.concatenate([preferred, [-1]])  # the label that the owner prefers; the last entry is for no node
     for p in np.flatnonzero(owner_label[owner] == labels[rest]):
         label, node = labels[rest[p]], owner[p]
         if owner_label[node] == label:  # not swapped yet: the node already has its share of this label

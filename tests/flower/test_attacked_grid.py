@@ -186,9 +186,9 @@ def test_an_adaptive_attack_knows_what_the_strategy_remembers() -> None:
     states = []
 
     class StateRecordingGrid(AttackedGrid):
-        def send_and_receive(self, messages, *, timeout=None):
+        def _prepare_attackers(self, messages):
             states.append(dict(robust.state))
-            return super().send_and_receive(messages, timeout=timeout)
+            super()._prepare_attackers(messages)
 
     run_strategy(robust, StateRecordingGrid(make_grid(), "opt_alie", f=2, against=robust), 3)
     assert "momentum" in states[-1]
