@@ -1,7 +1,7 @@
 # Everything from a fresh clone: each target makes its own set-up in .venv, and does so again only when
 # pyproject.toml, constraints.txt or peers.txt change. Needed beforehand: Python >= 3.14 with venv, and make.
 
-# .python-version names the last Python for which Ray has a build. `flwr run` and some tests need Ray.
+# .python-version names the last Python for which Ray has a build. `flwr run` and the slow tests need Ray.
 RAY_PYTHON := python$(shell cat .python-version)
 PYTHON ?= $(shell $(RAY_PYTHON) -V > /dev/null 2>&1 && echo $(RAY_PYTHON) || echo python3)
 VENV := .venv

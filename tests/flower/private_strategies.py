@@ -32,6 +32,7 @@ def wrap_with_dp_clipping(side, inner, n=DP_CLIENTS, noise=4.0, api=newer, **opt
 
 
 def make_dp_strategy_with_accountant(side="ServerSideFixed", n=DP_CLIENTS, max_epsilon=None, inner=None):
+    pytest.importorskip("dp_accounting", reason="it has no build for Python 3.15")
     app = flwr.serverapp
     relation, sampling = app.NeighboringRelation.ADD_OR_REMOVE_ONE, app.SamplingMethod.NO_AMPLIFICATION
     accountant = app.RdpAccountant(

@@ -249,8 +249,9 @@ class Waiting:
 
 @pytest.mark.medium
 @pytest.mark.parametrize("on_pool", [True, False])
-@pytest.mark.parametrize(("depth", "size"), [(1, 1), (1, 2), (1, 3), (1, 4), (2, 1), (2, 2), (3, 2)])
+@pytest.mark.parametrize(("depth", "size"), [(1, 1), (1, 2), (1, 3), (1, 4), (2, 1), (3, 1)])
 def test_plain_consumers_wait_for_a_step_that_they_have_passed(depth, size, on_pool):
+    """Longer chains have one worker: a second one could pause in the sender's chain, until all consumers are ready."""
     steps = Waiting(on_pool=on_pool)
     consumers = [steps.add_chain(*[int] * depth, steps.wait) for _ in range(40)]
     sender = steps.add_chain(*[int] * (depth - 1), steps.event.set, int)

@@ -151,7 +151,7 @@ def test_balanced_weights_equal_scikit_learn():
     weights = compute_balanced_weights(torch.bincount(y).tolist())
     assert weights == pytest.approx(compute_class_weight("balanced", classes=np.arange(2), y=y.numpy()))
     assert compute_balanced_weights([3, 0, 1]) == (4 / 6, 1, 2)
-    pooled = LogisticRegression(C=1e9, class_weight="balanced", tol=1e-8).fit(x, y)
+    pooled = LogisticRegression(alpha=1e-9, class_weight="balanced", tol=1e-8).fit(x, y)
     module = train_linear_learner(Task(class_weights=weights), x, y, 2).module
     assert module(x).softmax(1).detach().numpy() == pytest.approx(pooled.predict_proba(x), abs=1e-3)
 

@@ -16,9 +16,11 @@ from byzflow_lightning.internals import get_signal_connector
 
 
 @pytest.fixture
-def restored_sigchld_handler():
-    install_worker_check()
+def restored_sigchld_handler(monkeypatch):
     handler = signal.getsignal(signal.SIGCHLD)
+    # torch installs its handler once, and an earlier Trainer may have removed it.
+    monkeypatch.setattr("torch.utils.data._utils.signal_handling._SIGCHLD_handler_set", False)
+    install_worker_check()
     yield
     signal.signal(signal.SIGCHLD, handler)
 

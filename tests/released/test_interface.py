@@ -67,6 +67,7 @@ def test_the_latest_release_is_not_broken(
         difference
         for difference in interface_tool.breaks(before["interface"], now)
         if difference.partition(":")[0] not in listed_twice
+        and not difference.endswith("<dataclasses._MISSING_TYPE object>, is MISSING")  # as Python 3.15 prints it
     ]
     assert [difference for difference in differences if not any(fnmatchcase(difference, x) for x in ACCEPTED)] == []
     assert [line for line in ACCEPTED if not any(fnmatchcase(difference, line) for difference in differences)] == []
