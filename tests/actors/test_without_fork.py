@@ -32,6 +32,7 @@ import os, select, socket
 for name in ("pidfd_open", "memfd_create", "MFD_CLOEXEC", "sched_getaffinity", "eventfd"):
     if hasattr(os, name):
         delattr(os, name)
+os.process_cpu_count = os.cpu_count
 if hasattr(select, "epoll"):
     del select.epoll
 pair = socket.socketpair

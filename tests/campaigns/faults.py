@@ -119,7 +119,7 @@ async def prepare_server_kill() -> AsyncIterator[FaultTrial]:
         async def kill_and_restart_server() -> None:
             nonlocal server
             server.kill()
-            await server.wait()
+            await server.communicate()  # this closes its pipe too
             server = await _start_server_process(port)
 
         await check_calls_during_fault(pool, random, kill_and_restart_server)
@@ -129,7 +129,7 @@ async def prepare_server_kill() -> AsyncIterator[FaultTrial]:
     finally:
         await pool.shutdown()
         server.kill()
-        await server.wait()
+        await server.communicate()  # this closes its pipe too
 
 
 async def _start_server_process(port: int) -> asyncio.subprocess.Process:
