@@ -53,11 +53,11 @@ class TaskGrid(LocalGrid):
         app.train()(self._reply)
         super().__init__({FIRST_ID + client: app for client in range(task.clients)})
 
-    def send_and_receive(self, messages: Any, *, timeout: float | None = None) -> list[Message]:
+    def _deliver_messages(self, messages: Any, timeout: float | None) -> dict[str, Message]:
         """Train all clients of the round at once. Those that drop out do not reply."""
         requests = {message.metadata.dst_node_id - FIRST_ID: message for message in messages}
         if not requests:
-            return []
+            return {}
         content = next(iter(requests.values())).content
         index = content["config"]["server-round"] - 1
         senders = [client for client in self.clients.plans[index].senders if client in requests]
@@ -68,7 +68,7 @@ class TaskGrid(LocalGrid):
         if self.training.fault == "stale model":  # a sum of model and update would differ by rounding
             for client in faulty:
                 self.stale_models.setdefault(client, self.model + self.replies.sent[client])
-        return super().send_and_receive([requests[client] for client in senders], timeout=timeout)
+        return super()._deliver_messages([requests[client] for client in senders], timeout)
 
     def _reply(self, message: Message, context: Context) -> Message:
         client = context.node_id - FIRST_ID

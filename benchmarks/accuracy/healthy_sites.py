@@ -15,6 +15,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, Strategy
 from numpy.typing import NDArray
 
+from benchmarks.accuracy.sending_grid import SendingGrid
 from byzflow.benchmark.images import load_digits, load_mnist
 from byzflow_flower import LocalGrid
 from byzflow_flower.arrays.npy import encode_array, read_numeric
@@ -169,7 +170,7 @@ def write_model(model: Model) -> ArrayRecord:
     return ArrayRecord({name: encode_array(array) for name, array in model.items()})
 
 
-class Federation(LocalGrid):
+class Federation(SendingGrid):
     """The data and the nodes of one training. Each strategy meets the same batches, samples and absences."""
 
     def __init__(self, settings: Settings) -> None:

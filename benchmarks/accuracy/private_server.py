@@ -50,11 +50,11 @@ class DigitsGrid(LocalGrid):
         self.x, self.targets = features(split.train_x)[rows], np.eye(10, dtype=np.float32)[labels[rows]]
         self.malicious, self.norm = malicious, norm
 
-    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
-        """Return each client's model after one step on all its digits."""
+    def _deliver_messages(self, messages: Iterable[Message], timeout: float | None) -> dict[str, Message]:
+        """Keep each client's model after one step on all its digits as its reply."""
         messages = list(messages)
         if not messages:
-            return []
+            return {}
         model = messages[0].content.array_records["arrays"]["0"].numpy()
         scores = self.x @ model
         scores = np.exp(scores - scores.max(2, keepdims=True))
@@ -63,13 +63,12 @@ class DigitsGrid(LocalGrid):
         honest = updates[self.malicious :]
         lengths = np.maximum(np.linalg.norm(honest, axis=(1, 2), keepdims=True), self.norm)
         updates[: self.malicious] = -1e6 * (honest / lengths).mean(0)
-        replies = []
-        for message in messages:
-            self._assign_message_id(message)
+        sent = {self._assign_message_id(message): message for message in messages}
+        for message_id, message in sent.items():
             arrays = ArrayRecord({"0": encode_array(model + updates[message.metadata.dst_node_id])})
             content = RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})})
-            replies.append(Message(content, reply_to=message))
-        return replies
+            self._replies[message_id] = Message(content, reply_to=message)
+        return sent
 
 
 def new_accountant() -> RdpAccountant:

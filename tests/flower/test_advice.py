@@ -22,6 +22,7 @@ from flwr.server import strategy as older
 from flwr.serverapp.strategy import FedAvg, Result
 
 import byzflow
+from benchmarks.accuracy.sending_grid import SendingGrid
 from byzflow.aggregation.state import load_state, save_state
 from byzflow.checkpoints.run_folder import DISCARDED
 from byzflow.errors import ByzflowError, FederationError, ModelError, SpecError, TooFewClients
@@ -435,7 +436,7 @@ def test_a_custom_loop_is_protected_once_it_calls_the_named_method(caplog):
 
 
 def test_a_longer_timeout_restores_the_whole_step(caplog):
-    class GridWithStraggler(LocalGrid):
+    class GridWithStraggler(SendingGrid):
         def send_and_receive(self, messages, *, timeout=None):
             late = {100} if timeout < 60 else set()
             return super().send_and_receive([entry for entry in messages if entry.metadata.dst_node_id not in late])
@@ -479,7 +480,7 @@ def test_a_lasting_fault_is_logged_when_it_begins_and_when_it_ends(caplog):
 @pytest.mark.medium
 @pytest.mark.parametrize("silent", [set(), {106}])
 def test_dropouts_are_quiet_unless_they_last(silent, caplog):
-    class GridWithDropouts(LocalGrid):
+    class GridWithDropouts(SendingGrid):
         def send_and_receive(self, messages, *, timeout=None):
             lost = {100 + len(strategy.audit) % 3, *silent}
             return super().send_and_receive([entry for entry in messages if entry.metadata.dst_node_id not in lost])

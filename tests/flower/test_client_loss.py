@@ -15,8 +15,9 @@ from flwr.server.strategy import FedAvg as OlderFedAvg
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
 
 import byzflow
+from benchmarks.accuracy.sending_grid import SendingGrid
 from byzflow.errors import ArgumentError, FederationError, SpecError
-from byzflow_flower import ClientLoss, LocalGrid, Robust, legacy, mods
+from byzflow_flower import ClientLoss, Robust, legacy, mods
 from byzflow_flower.robust.waits import waiting
 from tests.flower.federation import (
     begin_round,
@@ -37,7 +38,7 @@ def compute_mean_validator_loss(model, nodes=VALIDATORS):
     return sum(measure_target_distance(model) * node for node in nodes) / len(nodes)
 
 
-class AttackedValidatorGrid(LocalGrid):
+class AttackedValidatorGrid(SendingGrid):
     """Node 1 attacks. `fail(node, round, call)` returns how a validation fails, or nothing."""
 
     def __init__(self, fail=lambda *_: None):

@@ -9,6 +9,7 @@ from flwr.app import MetricRecord
 from flwr.serverapp.strategy import FedAvg, Strategy
 
 from benchmarks.accuracy.clock_grid import ClockGrid
+from byzflow.errors import FederationError
 from byzflow_flower import Robust
 from byzflow_flower.audit.round_audit import NO_REPLY
 from tests.flower.federation import make_grid, make_initial_model
@@ -60,12 +61,26 @@ def test_a_resumed_run_stops_where_an_undisturbed_one_does(tmp_path):
         assert read_lines(tmp_path / "audit.jsonl")[-1]["basis"]["model_sha256"] == digest
 
 
-def test_a_node_that_leaves_is_missing_and_has_not_failed():
+def test_a_stopped_run_refuses_other_settings(tmp_path):
+    def start(aggregator):
+        strategy = Robust(FedAvg(), aggregator, checkpoint=tmp_path)
+        strategy.start(make_grid(), make_initial_model(), 9, should_stop=stop_after_three)
+
+    start("auto")
+    with pytest.raises(FederationError, match=r"finished run with other settings.*median"):
+        start("median")
+
+
+@pytest.mark.parametrize("grace", [None, 5])
+def test_nodes_that_leave_are_missing_and_nobody_waits_for_them(grace):
     class LeavingGrid(ClockGrid):
         def get_node_ids(self):
-            return [node for node in super().get_node_ids() if node != 10 or self.now < 5]
+            return [node for node in super().get_node_ids() if node not in leaving or self.now < 5]
 
-    strategy, grid = Robust(FedAvg()), make_clock_grid({10: None}, kind=LeavingGrid)
+    leaving = dict.fromkeys([10, 11, 12])
+    strategy, grid = Robust(FedAvg(), grace=grace), make_clock_grid(leaving, count=10, kind=LeavingGrid)
     run_on_clock(strategy, grid, 1)
     assert grid.now < TIMEOUT_S
-    assert [(entry.node_id, entry.reason) for entry in strategy.audit[0].rejected] == [(10, NO_REPLY)]
+    assert [(entry.node_id, entry.reason) for entry in strategy.audit[0].rejected] == [
+        (node, NO_REPLY) for node in leaving
+    ]

@@ -16,6 +16,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Error, Message, MetricR
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg, Result
 
+from benchmarks.accuracy.sending_grid import SendingGrid
 from byzflow.aggregation.state import ByNode
 from byzflow.errors import ByzflowError, SpecError
 from byzflow_flower import GossipStrategy, LocalGrid, byzantine, gossip_client
@@ -212,7 +213,7 @@ def test_the_server_rejects_replies_that_it_cannot_relay(answer: Callable[..., M
         assert measure_target_distance(strategy.models[node]) < 0.9
 
 
-class GridWithLostAndRepeatedReplies(LocalGrid):
+class GridWithLostAndRepeatedReplies(SendingGrid):
     """Loses the replies of one node, and delivers those of another twice."""
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
@@ -231,7 +232,7 @@ def test_missing_and_repeated_replies_are_reported_and_tolerated() -> None:
     )  # it has the model it started from
 
 
-class GridWithUnavailableNode(LocalGrid):
+class GridWithUnavailableNode(SendingGrid):
     """Says of one node, in its own name, that it is lost: as a SuperLink does when heartbeats stay out."""
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
@@ -395,7 +396,7 @@ def test_the_advised_rule_gets_the_model_from_before_the_training_and_other_rule
         sent: list[Any] = []
         starts: list[Any] = []
 
-        class ModelRecordingGrid(LocalGrid):
+        class ModelRecordingGrid(SendingGrid):
             def send_and_receive(self, messages: Any, **options: Any) -> list[Message]:
                 first = messages[0]
                 records = first.content.array_records

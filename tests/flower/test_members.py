@@ -6,13 +6,14 @@ import pytest
 from flwr.app import Error, Message
 from flwr.serverapp.strategy import FedAvg
 
+from benchmarks.accuracy.sending_grid import SendingGrid
 from byzflow.errors import FederationError
 from byzflow_flower import LocalGrid, Robust
 from byzflow_flower.robust.nodes.participants import Participants
 from tests.flower.federation import make_client, make_grid, make_reply, measure_target_distance, run_strategy
 
 
-class GridWithStaleIds(LocalGrid):
+class GridWithStaleIds(SendingGrid):
     """Also lists ids that do not reply, as a SuperLink does until their heartbeats expire."""
 
     def __init__(self, alive, stale=()):

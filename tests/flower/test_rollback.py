@@ -17,6 +17,7 @@ from flwr.server import strategy as older
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
 import byzflow
+from benchmarks.accuracy.sending_grid import SendingGrid
 from byzflow.checkpoints import history_file
 from byzflow.checkpoints.run_folder import list_kept_rounds, select_outdated_rounds
 from byzflow.errors import ArgumentError, SpecError, TooFewClients
@@ -39,7 +40,7 @@ from tests.flower.private_strategies import PRIVATE_AGGREGATOR, make_dp_strategy
 RULE = "momentum | trimmed_mean"
 
 
-class GridWithLeavingNode(LocalGrid):
+class GridWithLeavingNode(SendingGrid):
     """Five honest nodes, of which 102 leaves after a round."""
 
     def __init__(self, last_round):
@@ -140,7 +141,7 @@ def test_the_older_api_sets_a_client_aside():
 
 def test_too_few_remaining_nodes_end_the_run_before_a_message_is_sent():
     nodes = make_grid(3)
-    nodes.send_and_receive = lambda messages, timeout: pytest.fail("a message was sent")
+    nodes.send_and_receive = nodes.push_messages = lambda *_, **__: pytest.fail("a message was sent")
     with pytest.raises(TooFewClients, match=r"exclude_nodes.*2 of 3 .*needs 3"):
         run_strategy(Robust(FedAvg(), "auto", f=1, exclude_nodes=[100]), nodes)
 

@@ -10,8 +10,9 @@ import pytest
 from flwr.app import Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
+from benchmarks.accuracy.sending_grid import SendingGrid
 from byzflow.aggregation.state import read_state_file, save_state
-from byzflow_flower import ClientLoss, LocalGrid, Robust, mods
+from byzflow_flower import ClientLoss, Robust, mods
 from tests.flower.commands import invoke_cli
 from tests.flower.federation import (
     make_client,
@@ -25,7 +26,7 @@ from tests.flower.federation import (
 LEEDS = 105
 
 
-class GridWithSchedule(LocalGrid):
+class GridWithSchedule(SendingGrid):
     """Each node of the schedule is connected only in its rounds."""
 
     def __init__(self, schedule, apps=None, done=0):

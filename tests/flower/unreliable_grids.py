@@ -7,11 +7,12 @@ from typing import Any
 import pytest
 from flwr.serverapp.strategy import Strategy
 
+from benchmarks.accuracy.sending_grid import SendingGrid
 from byzflow_flower import LocalGrid
 from tests.flower.federation import make_client, make_grid, make_initial_model
 
 
-class GridWithLostReplies(LocalGrid):
+class GridWithLostReplies(SendingGrid):
     """A grid on which the replies of some nodes never arrive."""
 
     def __init__(self, inside, lost):
@@ -30,7 +31,7 @@ class SuperLinkStopped(Exception):
     """The SuperLink stopped."""
 
 
-class StoppingGrid(LocalGrid):
+class StoppingGrid(SendingGrid):
     """A grid whose SuperLink stops at a round."""
 
     def __init__(self, whole: LocalGrid, at: int) -> None:

@@ -17,8 +17,9 @@ from flwr.server import strategy as older
 from flwr.serverapp.strategy import FedAvg
 
 import byzflow
+from benchmarks.accuracy.sending_grid import SendingGrid
 from byzflow.federation import Checkpoint, HonestNode, Rounds
-from byzflow_flower import ClientLoss, LocalGrid, Robust, legacy
+from byzflow_flower import ClientLoss, Robust, legacy
 from byzflow_flower.arrays.npy import encode_array, read_numeric
 from tests.flower.older_api import OK, make_client_manager
 from tests.guarantees.sites import TARGET, Trace
@@ -113,7 +114,7 @@ def _make_options(sites, trace, read_model, get_id):
     return options
 
 
-class _Grid(LocalGrid):
+class _Grid(SendingGrid):
     """Without declared sizes, a site returns from its crash with a new id."""
 
     def __init__(self, sites, trace):

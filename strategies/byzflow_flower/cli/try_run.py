@@ -202,10 +202,10 @@ class TrialRun:
 class _GuardedGrid(LocalGrid):
     check_training: Callable[[], None]
 
-    def _assign_message_id(self, message: Message) -> None:
+    def _assign_message_id(self, message: Message) -> str:
         if is_training(message):
             self.check_training()
-        super()._assign_message_id(message)
+        return super()._assign_message_id(message)
 
 
 def _find_older_loss(server: Server, evaluate_fn: Any) -> tuple[Any, str]:

@@ -21,6 +21,8 @@ from byzflow_flower.robust.wrapped.start_call import START_TIMEOUT
 if TYPE_CHECKING:
     from byzflow_flower.grids.client_pool import ClientPool
 
+REPLY_MESSAGE_UNAVAILABLE = 4  # Flower's own code for this error
+
 
 class LocalGrid(Grid):
     """Flower grid that simulates the clients in this process, or in parallel on workers, without a SuperLink.
@@ -94,7 +96,7 @@ class LocalGrid(Grid):
         internals.set_server_identity()
         self._apps = dict(apps)
         self._run: Any = internals.create_empty_run(internals.RUN_ID)
-        self._replies: list[Message] = []
+        self._replies: dict[str, Message] = {}
         self._message_ids = (f"local-{number}" for number in itertools.count())
         self.contexts = {
             node: Context(
@@ -134,67 +136,66 @@ class LocalGrid(Grid):
         return list(self._apps)
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
-        """Keep the replies of `send_and_receive`, and return the ids for `pull_messages`.
+        """Run the client of each message, keep its reply, and return the ids for `pull_messages`.
 
         As from a SuperLink, an error of the server stands for a lost reply, so that no loop waits for it.
         """
-        messages = list(messages)
-        replies = self.send_and_receive(messages, timeout=self._client_timeout or START_TIMEOUT.get())
-        self._replies += replies
-        answered = {reply.metadata.reply_to_message_id for reply in replies}
+        sent = self._deliver_messages(messages, self._client_timeout or START_TIMEOUT.get())
+        for message_id in sent.keys() - self._replies.keys():
+            reason = f"node {sent[message_id].metadata.dst_node_id} crashed or exceeded the timeout"
+            error = Message(Error(REPLY_MESSAGE_UNAVAILABLE, reason), reply_to=sent[message_id])
+            server = next(node for node in itertools.count(internals.SERVER_NODE_ID) if node not in self._apps)
+            internals.set_sender(error, server)
+            self._replies[message_id] = error
+        return list(sent)
+
+    def _deliver_messages(self, messages: Iterable[Message], timeout: float | None) -> dict[str, Message]:
+        """Keep the replies that are in time, and return the messages by their ids."""
+        if self._client_pool is not None:
+            return self._deliver_to_workers(self._client_pool, messages, timeout)
+        sent = {}
         for message in messages:
-            if not message.metadata.message_id:  # a subclass has not passed it on
-                internals.stamp_message(message, next(self._message_ids))
-            if message.metadata.message_id not in answered:
-                reason = f"node {message.metadata.dst_node_id} crashed or exceeded the timeout"
-                error = Message(Error(internals.NODE_UNAVAILABLE, reason), reply_to=message)
-                server = next(node for node in itertools.count(internals.SERVER_NODE_ID) if node not in self._apps)
-                internals.set_sender(error, server)
-                self._replies.append(error)
-        return [message.metadata.message_id for message in messages]
+            message_id = self._assign_message_id(message)
+            node = message.metadata.dst_node_id
+            started = time.monotonic()
+            reply, self.contexts[node] = call_client(self._apps[node], message, self.contexts[node])
+            if timeout is None or time.monotonic() - started <= timeout:
+                self._replies[message_id] = reply
+            sent[message_id] = message
+        return sent
 
     def _deliver_to_workers(
         self, pool: ClientPool, messages: Iterable[Message], timeout: float | None
-    ) -> list[Message]:
-        sent = []
-        for message in messages:
-            self._assign_message_id(message)
-            sent.append(copy_message(message))  # a generator may change the same records for its next message
-        replies = pool.run_clients(sent, self.contexts, timeout)
-        return [replies[position] for position in sorted(replies)]
+    ) -> dict[str, Message]:
+        # A generator may change the same records for its next message.
+        sent = {self._assign_message_id(message): copy_message(message) for message in messages}
+        ids = list(sent)
+        for position, reply in pool.run_clients(list(sent.values()), self.contexts, timeout).items():
+            self._replies[ids[position]] = reply
+        return sent
 
-    def _assign_message_id(self, message: Message) -> None:
+    def _assign_message_id(self, message: Message) -> str:
         node = message.metadata.dst_node_id
         if node not in self._apps:
             raise SpecError(f"unknown node {node} in this grid; it has {sorted(self._apps)}")
-        internals.stamp_message(message, next(self._message_ids))
+        message_id = next(self._message_ids)
+        internals.stamp_message(message, message_id)
+        return message_id
 
     def pull_messages(  # type: ignore[override]
         self, message_ids: Iterable[str] | None = None, *, reply_to_message_ids: Iterable[str] | None = None
     ) -> list[Message]:
         """Return the replies to these messages, or to all. Each is returned once. Flower 1.43 uses the second name."""
         wanted = list_pulled_ids(message_ids, reply_to_message_ids)
-        ids = None if wanted is None else set(wanted)
-        waiting, self._replies, pulled = self._replies, [], list[Message]()
-        for reply in waiting:
-            (pulled if ids is None or reply.metadata.reply_to_message_id in ids else self._replies).append(reply)
-        return pulled
+        if wanted is None:
+            wanted = list(self._replies)
+        return [self._replies.pop(message_id) for message_id in wanted if message_id in self._replies]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
         """Send the messages and return the replies that are in time, in the order of the messages."""
         if timeout is None:
             timeout = self._client_timeout
-        if self._client_pool is not None:
-            return self._deliver_to_workers(self._client_pool, messages, timeout)
-        replies = []
-        for message in messages:
-            self._assign_message_id(message)
-            node = message.metadata.dst_node_id
-            started = time.monotonic()
-            reply, self.contexts[node] = call_client(self._apps[node], message, self.contexts[node])
-            if timeout is None or time.monotonic() - started <= timeout:
-                replies.append(reply)
-        return replies
+        return self.pull_messages(list(self._deliver_messages(messages, timeout)))
 
     def close(self) -> None:
         """Stop the workers, as the end of a `with` block does. Contexts stay; a later message starts new workers."""

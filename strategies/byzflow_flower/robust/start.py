@@ -130,14 +130,18 @@ def _prepare_flower_loop(
     if evaluate is not None or steps is not None or _needs_final_loss(run):
         run.trail.last_round = call.get_argument("num_rounds")
     if (should_stop := call.get_argument("should_stop")) is not None:
-        call.set_argument("should_stop", partial(_stop_early, run, should_stop, steps.finished if steps else 0))
+        call.set_argument("should_stop", partial(_stop_early, run, should_stop, steps))
     if steps is not None:
         steps.prepare_call(call)
 
 
-def _stop_early(run: RobustRun, should_stop: Callable[..., bool], resumed: int, number: int, result: Result) -> bool:
+def _stop_early(
+    run: RobustRun, should_stop: Callable[..., bool], steps: ResumableRun | None, number: int, result: Result
+) -> bool:
     """Ask the app whether this round is the last. A checkpoint has no model of the rounds before its own."""
-    if number < resumed or not should_stop(number, result):
+    if (steps is not None and number < steps.finished) or not should_stop(number, result):
         return False
+    if steps is not None and number == steps.finished:
+        steps.check_stopped_run()
     run.trail.last_round = number
     return True

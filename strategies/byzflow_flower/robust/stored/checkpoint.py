@@ -234,6 +234,10 @@ class ResumableRun(Strategy):
 
         return evaluate_or_load
 
+    def check_stopped_run(self) -> None:
+        """Raise FederationError if the stored run, which `should_stop` ends at once, has other settings."""
+        self._settings.check_finished_run(self.file, rounds_key="")
+
     def finish(self) -> None:
         """Let the folder have the final model, also if this call has trained no round, and the audit its digest."""
         if not self.model:  # a strategy's own loop may have called no step
@@ -259,7 +263,7 @@ class ResumableRun(Strategy):
         if self.finished < self.rounds:
             logger.info("%s", resumed)
         else:
-            self._settings.check_finished_run(self.file)
+            self._settings.check_finished_run(self.file, "num_rounds")
             logger.warning("%s, so no client trains; to train on, raise num_rounds", resumed)
 
     def _save_round(self, server_round: int) -> None:

@@ -37,8 +37,8 @@ class RunSettings:
             self._texts["the set of keys in train_config"] = str(sorted(self._config))
         self._added_keys = sorted({*self._added_keys, *config} - self._config.keys())
 
-    def check_finished_run(self, file: Path) -> None:
-        check_same_settings(file, self._stored, self._texts, "num_rounds")
+    def check_finished_run(self, file: Path, rounds_key: str) -> None:
+        check_same_settings(file, self._stored, self._texts, rounds_key)
 
     def store(self) -> dict[str, Any]:
         return {"settings": self._texts, "added_config_keys": dict.fromkeys(self._added_keys)}

@@ -32,7 +32,8 @@ from byzflow_flower.robust.wrapped.wrapping import is_older_api
 
 logger = getLogger("flwr")  # Flower's own
 MAX_PULLS_PER_S = 20
-MAX_POLL_S = 3  # as in Flower's own loop
+MAX_POLL_S = 3  # as in `send_and_receive` of Flower's grid
+ROLL_CALL_S = 1.0
 NEEDS_LOOP = "grace needs Robust's own start, and a loop that passes each step to grid.send_and_receive: remove grace"
 
 
@@ -141,11 +142,17 @@ class Grace:
         end = stragglers.timeout
         pause_start, pause_end = self._pauses.get(step.name, (0.0, 0.0))
         quorum_s = None
+        next_roll_call = ROLL_CALL_S
         while True:
             arrived = stragglers.pull_replies(set(stragglers.requests), step.pushed_ids)
             stragglers.record_replies(step, arrived)
             replies += arrived
             usable |= {reply.metadata.src_node_id for reply in arrived if is_usable(step.name, reply)}
+            if quorum_s is None and seconds >= next_roll_call:  # as in Flower's loop, nobody awaits a node that left
+                next_roll_call = seconds + ROLL_CALL_S
+                connected = set(self.grid.get_node_ids())
+                unsent = [message for message in unsent if message.metadata.dst_node_id in connected]
+                step.pushed_ids -= {key for key, owed in stragglers.requests.items() if owed.node not in connected}
             has_quorum = len(usable) >= self._needed
             if quorum_s is None and has_quorum and not self._awaits_validator(stragglers, step, unsent):
                 quorum_s = time.monotonic() - started
