@@ -504,8 +504,8 @@ def test_the_geometric_median_of_byzpy_stays_on_a_row(k: int, stalled: float, co
 def test_krum_mda_and_nnm_of_byzpy_prefer_bad_rows_far_from_the_origin() -> None:
     wrong = dict.fromkeys(("krum", "mda", "nnm"), 0)
     for seed in range(20):
-        honest = 1000 + 0.01 * draw_normal(7, 1000, seed=seed)
-        x = torch.cat([1000 + 0.05 * draw_normal(3, 1000, seed=1000 + seed), honest])
+        honest = 2000 + 0.01 * draw_normal(7, 1000, seed=seed)
+        x = torch.cat([2000 + 0.05 * draw_normal(3, 1000, seed=1000 + seed), honest])
         wrong["krum"] += bool((x[:3] == make_byzpy_rule("Krum", f=3)(x)).all(1).any())
         center = honest.mean(0)
         wrong["mda"] += float((make_byzpy_rule("MinimumDiameterAveraging", f=3)(x) - center).abs().max()) > 1e-3
@@ -514,7 +514,7 @@ def test_krum_mda_and_nnm_of_byzpy_prefer_bad_rows_far_from_the_origin() -> None
         for spec in ("mda", "nnm"):
             near = byzflow.aggregate(spec, x, f=3)
             assert float(((near if spec == "mda" else near[3:]) - center).abs().max()) < 1e-3
-    assert min(wrong.values()) > 10  # of 20; the exact count depends on how torch rounds
+    assert min(wrong.values()) >= 15
 
 
 @needs_peers
