@@ -84,3 +84,18 @@ def test_nodes_that_leave_are_missing_and_nobody_waits_for_them(grace):
     assert [(entry.node_id, entry.reason) for entry in strategy.audit[0].rejected] == [
         (node, NO_REPLY) for node in leaving
     ]
+
+
+def test_grace_keeps_no_message_for_a_busy_node_that_has_left():
+    """Two nodes owe their first reply. In round 2 they leave with a third one, so the others are no quorum."""
+
+    class LeavingGrid(ClockGrid):
+        def get_node_ids(self):
+            return [node for node in super().get_node_ids() if node not in seconds or self.now < 35]
+
+    seconds = {10: None, 11: None, 12: lambda step, now: 20 if now < 1 else None}
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), grace=5)
+    grid = make_clock_grid(seconds, count=10, kind=LeavingGrid)
+    run_on_clock(strategy, grid, 2)
+    assert [len(audit.weights) for audit in strategy.audit] == [8, 7]
+    assert grid.now < TIMEOUT_S

@@ -57,8 +57,8 @@ def check_last_step(case, outcome):
     file = outcome.folder / "on_exception.ckpt"
     assert file.exists(), outcome.output
     checkpoint = torch.load(file, weights_only=False)
-    # RobustDDP's ranks wait for each other before they finish a batch. An epoch's last step counts only at its end.
-    is_batch_done = case.tool == "RankWatch" and case.phase in ("hook", "optimizer")
+    # RobustDDP's ranks wait for each other before they finish a batch, and repeat an unfinished epoch's last step.
+    is_batch_done = case.tool == "RankWatch" and case.phase in ("hook", "optimizer", "epoch end")
     step = (case.batch + is_batch_done) // case.accumulation
     assert checkpoint["global_step"] == step, outcome.output
     for name, weights in torch.load(outcome.folder / f"weights{step}.pt").items():
