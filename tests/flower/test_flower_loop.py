@@ -13,7 +13,7 @@ from byzflow.errors import FederationError
 from byzflow_flower import Robust
 from byzflow_flower.audit.round_audit import NO_REPLY
 from tests.flower.federation import make_grid, make_initial_model
-from tests.flower.timed_runs import TIMEOUT_S, make_clock_grid, run_on_clock
+from tests.flower.timed_runs import TIMEOUT_S, USUAL_S, count_updates, make_clock_grid, run_on_clock
 from tests.flower.unreliable_grids import train_until_interrupted
 
 pytestmark = pytest.mark.skipif("should_stop" not in signature(Strategy.start).parameters, reason="an earlier Flower")
@@ -98,4 +98,23 @@ def test_grace_keeps_no_message_for_a_busy_node_that_has_left():
     grid = make_clock_grid(seconds, count=10, kind=LeavingGrid)
     run_on_clock(strategy, grid, 2)
     assert [len(audit.weights) for audit in strategy.audit] == [8, 7]
+    assert grid.now < TIMEOUT_S
+
+
+@pytest.mark.parametrize(("count", "away_s"), [(3, (5, 15)), (1, (5, 15)), (1, (22, 24))])
+def test_grace_asks_a_restarted_node_again(count, away_s):
+    restarted = range(10, 10 + count)
+
+    class RestartingGrid(ClockGrid):
+        def get_node_ids(self):
+            is_away = away_s[0] <= self.now < away_s[1]
+            return [node for node in super().get_node_ids() if not (is_away and node in restarted)]
+
+    def lose_first_message(step, now):
+        return USUAL_S[step] if now else None
+
+    strategy = Robust(FedAvg(), grace=5)
+    grid = make_clock_grid(dict.fromkeys(restarted, lose_first_message), count=10, kind=RestartingGrid)
+    run_on_clock(strategy, grid, 3)
+    assert count_updates(strategy) == [10 - count, 10, 10]
     assert grid.now < TIMEOUT_S

@@ -148,11 +148,11 @@ class Grace:
             stragglers.record_replies(step, arrived)
             replies += arrived
             usable |= {reply.metadata.src_node_id for reply in arrived if is_usable(step.name, reply)}
-            if quorum_s is None and seconds >= next_roll_call:  # as in Flower's loop, nobody awaits a node that left
+            if seconds >= next_roll_call:  # as in Flower's loop, nobody awaits a node that left
                 next_roll_call = seconds + ROLL_CALL_S
                 connected = set(self.grid.get_node_ids())
                 unsent = [message for message in unsent if message.metadata.dst_node_id in connected]
-                step.pushed_ids -= {key for key, owed in stragglers.requests.items() if owed.node not in connected}
+                step.pushed_ids -= stragglers.mark_lost_requests(connected)
             has_quorum = len(usable) >= self._needed
             if quorum_s is None and has_quorum and not self._awaits_validator(stragglers, step, unsent):
                 quorum_s = time.monotonic() - started

@@ -49,6 +49,7 @@ class Request:
     free: float  # until then, its node worked on earlier messages
     pending: float  # when it was last known to have no reply
     is_own: bool = True  # False if the app has sent it, and may still pull its reply
+    may_be_lost: bool = False  # its node has been disconnected since
 
 
 @dataclass
@@ -205,14 +206,21 @@ class Stragglers:
         return {node for step, nodes in self._hung.items() for node in nodes if self._is_hung(node, step)}
 
     def find_busy_nodes(self, step: str) -> set[int]:
-        """Return the nodes that owe a reply. After a timeout they are asked again, as a restart loses messages."""
+        """Return the nodes that owe a reply. A restart loses messages, so a timeout or an absence ends that."""
         earliest = time.monotonic() - self.timeout
         busy = set()
         for request in self.requests.values():
             hangs_only_elsewhere = self._is_hung(request.node, request.step) and not self._is_hung(request.node, step)
-            if request.sent > earliest and not hangs_only_elsewhere:
+            if request.sent > earliest and not (request.may_be_lost or hangs_only_elsewhere):
                 busy.add(request.node)
         return busy
+
+    def mark_lost_requests(self, connected: Collection[int]) -> set[str]:
+        """Return the ids of the requests to nodes that have left. Such a node is asked again once it is back."""
+        lost = {message_id for message_id, request in self.requests.items() if request.node not in connected}
+        for message_id in lost:
+            self.requests[message_id].may_be_lost = True
+        return lost
 
     def push_requests(self, step: str, messages: Sequence[Message]) -> list[str]:
         """Return the ids of the messages that were sent. A SuperLink refuses an expired one, so its node is missing."""
