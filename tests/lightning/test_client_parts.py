@@ -224,6 +224,25 @@ def test_only_the_first_training_with_unsent_arrays_builds_two_modules(names, co
     assert module.call_count == count
 
 
+class WithRandomClassWeights(FineTuned):
+    def __init__(self, loss, name):
+        super().__init__()
+        self.criterion = loss(**{name: torch.ones(2)})
+
+    def setup(self, stage):
+        next(self.criterion.buffers()).uniform_(1, 2)  # as if counted in an unseeded split
+
+    def training_step(self, batch, index):
+        return self.criterion(self.head(self.backbone(batch[0])), torch.eye(2)[batch[1]])
+
+
+@pytest.mark.parametrize(("loss", "name"), [(nn.CrossEntropyLoss, "weight"), (nn.BCEWithLogitsLoss, "pos_weight")])
+def test_class_weights_may_follow_a_random_split(loss, name):
+    sent = make_arrays(HEAD)
+    reply = send_arrays(make_app(lambda: WithRandomClassWeights(loss, name)), sent)
+    assert list(reply.content["arrays"]) == HEAD
+
+
 def write_into_view(spare, x):
     features = torch.zeros(len(x), 8)
     features[:, :4].copy_(spare(x)[:, :4])

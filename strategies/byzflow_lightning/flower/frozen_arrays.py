@@ -28,6 +28,8 @@ Fit = Callable[[int | None, list[Callback]], tuple[nn.Module, Message]]
 """Builds a module under this seed, and trains it with these further callbacks. Returns it, and the reply."""
 Names = MutableMapping[object, set[str]]
 """The names of some arrays, for each result of `_get_memory`."""
+WEIGHTED_LOSSES = nn.CrossEntropyLoss, nn.NLLLoss, nn.BCELoss, nn.BCEWithLogitsLoss, nn.MultiLabelSoftMarginLoss
+"""Their class weights change no feature, so they may follow a random split."""
 
 
 def fit_and_check(fit: Fit, seed: int | None, received: Collection[str], context: Context) -> Message:
@@ -137,7 +139,12 @@ class _RefuseRandomArrays(Callback):
         self._watch.needed |= self._watch.list_used_by(loss)
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
-        self._refuse_unchanged(self._list_random(pl_module, are_parameters=False))
+        buffers = self._list_random(pl_module, are_parameters=False)
+        for prefix, layer in pl_module.named_modules(remove_duplicate=False):
+            if isinstance(layer, WEIGHTED_LOSSES):
+                buffers.pop(f"{prefix}.weight", None)
+                buffers.pop(f"{prefix}.pos_weight", None)
+        self._refuse_unchanged(buffers)
 
     def _list_random(self, module: nn.Module, are_parameters: bool) -> dict[str, Tensor]:
         frozen = _list_frozen_arrays(module, self._received)
@@ -148,7 +155,8 @@ class _RefuseRandomArrays(Callback):
         if names := sorted(name for name, _ in compute_checksums(arrays).items() & self._random.items()):
             raise ModelError(
                 f"the module draws the frozen {join_names(names, MAX_NAMES)} anew for each message: send them with "
-                "the model, or build them from one file or seed at the server and at each site"
+                "the model, or build them from one file or seed at the server and at each site. If they follow from a "
+                "random split, give it generator=torch.Generator().manual_seed(0)"
             )
 
 
