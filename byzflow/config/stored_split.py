@@ -72,7 +72,7 @@ def _shows_split_of_rows(config: Config, description: Description) -> bool:
 def _keep_person(config: Config, person: str) -> Config:
     given = config.data.person
     if given is not None and fold_name(str(given)) != fold_name(person):
-        raise SpecError(f'data.person: the checkpoint has "{person}", got "{given}": set that value, or do not resume')
+        raise SpecError(f'data.person: the checkpoint has "{person}", got "{given}": remove this key, or do not resume')
     return replace_keys(config, "data", person=person) if given is None else config
 
 
