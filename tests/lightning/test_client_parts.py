@@ -233,10 +233,15 @@ class WithRandomClassWeights(FineTuned):
         next(self.criterion.buffers()).uniform_(1, 2)  # as if counted in an unseeded split
 
     def training_step(self, batch, index):
-        return self.criterion(self.head(self.backbone(batch[0])), torch.eye(2)[batch[1]])
+        is_binary = isinstance(self.criterion, nn.BCEWithLogitsLoss)
+        targets = torch.eye(2)[batch[1]] if is_binary else batch[1]
+        return self.criterion(self.head(self.backbone(batch[0])), targets)
 
 
-@pytest.mark.parametrize(("loss", "name"), [(nn.CrossEntropyLoss, "weight"), (nn.BCEWithLogitsLoss, "pos_weight")])
+@pytest.mark.parametrize(
+    ("loss", "name"),
+    [(nn.CrossEntropyLoss, "weight"), (nn.MultiMarginLoss, "weight"), (nn.BCEWithLogitsLoss, "pos_weight")],
+)
 def test_class_weights_may_follow_a_random_split(loss, name):
     sent = make_arrays(HEAD)
     reply = send_arrays(make_app(lambda: WithRandomClassWeights(loss, name)), sent)

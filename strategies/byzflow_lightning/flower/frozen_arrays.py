@@ -28,7 +28,14 @@ Fit = Callable[[int | None, list[Callback]], tuple[nn.Module, Message]]
 """Builds a module under this seed, and trains it with these further callbacks. Returns it, and the reply."""
 Names = MutableMapping[object, set[str]]
 """The names of some arrays, for each result of `_get_memory`."""
-WEIGHTED_LOSSES = nn.CrossEntropyLoss, nn.NLLLoss, nn.BCELoss, nn.BCEWithLogitsLoss, nn.MultiLabelSoftMarginLoss
+WEIGHTED_LOSSES = (
+    nn.CrossEntropyLoss,
+    nn.NLLLoss,
+    nn.BCELoss,
+    nn.BCEWithLogitsLoss,
+    nn.MultiMarginLoss,
+    nn.MultiLabelSoftMarginLoss,
+)
 """Their class weights change no feature, so they may follow a random split."""
 
 
