@@ -24,6 +24,7 @@ from tests.ports import LOOPBACK
 from tests.preloaded import LIGHTNING, preloaded_python
 
 RANKS, WORKERS = 3, 2
+BATCH_SIZE, EPOCH_STEPS = 8, 12
 MAX_DELAY_S = 2.0  # some epochs, so that the signal also finds validations, and workers that start or end
 DEADLINE_S = 300
 CHECKPOINT = "on_exception.ckpt"
@@ -42,7 +43,8 @@ class PreemptedNet(Net):
         self.log("loss", self.training_step(batch, index))
 
     def train_dataloader(self):
-        return DataLoader(make_blobs(96 * RANKS), 8, num_workers=WORKERS, multiprocessing_context="fork")
+        data = make_blobs(BATCH_SIZE * EPOCH_STEPS * RANKS)
+        return DataLoader(data, BATCH_SIZE, num_workers=WORKERS, multiprocessing_context="fork")
 
     val_dataloader = train_dataloader
 
@@ -60,7 +62,7 @@ def train_until_stopped():
         callbacks=[RobustDDP("auto", f=1), pl.callbacks.OnExceptionCheckpoint(".")],
         enable_progress_bar=False, enable_model_summary=False,
     )  # fmt: skip
-    trainer.fit(PreemptedNet(norm=True, lr=0.01), ckpt_path="previous.ckpt" if Path("previous.ckpt").exists() else None)
+    trainer.fit(PreemptedNet(norm=True, lr=0.01), ckpt_path=CHECKPOINT if Path(CHECKPOINT).exists() else None)
 
 
 def _read_process_groups(pipe):
@@ -97,8 +99,7 @@ def launch_and_preempt(folder, delay_s, python=None):
     assert (folder / CHECKPOINT).exists(), output
     assert "DataLoader worker" not in output, output
     assert "forcefully" not in output, output
-    checkpoint = (folder / CHECKPOINT).replace(folder / "previous.ckpt")
-    return int((folder / "resumed").read_text()), torch.load(checkpoint, weights_only=False)["global_step"]
+    return int((folder / "resumed").read_text()), torch.load(folder / CHECKPOINT, weights_only=False)["global_step"]
 
 
 def check_resumes_after_preemptions(folder, count, python=None):
@@ -107,7 +108,9 @@ def check_resumes_after_preemptions(folder, count, python=None):
     for _ in range(count + 1):
         resumed, step = launch_and_preempt(folder, generator.uniform(0, MAX_DELAY_S), python)
         print(f"resumed at step {resumed}, and saved step {step}", file=sys.stderr)
-        assert step > resumed == saved
+        assert resumed == saved
+        # A stop after an epoch's last step gives that step up, and it may be the run's only one.
+        assert step > resumed or (step == resumed and (step + 1) % EPOCH_STEPS == 0)
         saved = step
 
 
