@@ -121,7 +121,8 @@ def test_a_run_refuses_a_file_that_is_not_its_own(command, settings, message):
     ],
 )
 def test_files_of_the_releases_are_of_their_kind_alone(kind, patterns):
-    files = {file for pattern in patterns for file in RELEASED.glob(pattern)}
+    bare_weights = set(RELEASED.glob("*/**/global_model.safetensors"))  # part of a checkpoint, so never replaced
+    files = {file for pattern in patterns for file in RELEASED.glob(pattern)} - bare_weights
     assert files
     server_audits = set(
         RELEASED.glob("*/meanings/stored_server/audit.jsonl")
@@ -129,7 +130,7 @@ def test_files_of_the_releases_are_of_their_kind_alone(kind, patterns):
     files = files | server_audits if kind == "the rounds of a run" else files - server_audits
     for file in files:
         check_kind(file, kind)
-    for other in {*RELEASED.glob("*/**/*.jsonl"), *RELEASED.glob("*/**/federation.safetensors")} - files:
+    for other in {*RELEASED.glob("*/**/*.jsonl"), *RELEASED.glob("*/**/federation.safetensors"), *bare_weights} - files:
         with pytest.raises(SpecError):
             check_kind(other, kind)
 
