@@ -31,10 +31,18 @@ CHECKPOINT = "on_exception.ckpt"
 
 
 class PreemptedNet(Net):
+    awaits_stop = False
+
     def on_train_start(self):
         signal.alarm(DEADLINE_S)
         if self.global_rank == 0:
             Path("resumed").write_text(str(self.global_step))
+
+    def on_train_epoch_start(self):
+        """Ask for the stop once the next step is not an epoch's last. A stop gives that step up, and saves nothing."""
+        if self.awaits_stop or (self.global_step + 1) % EPOCH_STEPS == 0:
+            return
+        self.awaits_stop = True
         self.trainer.strategy.barrier()
         with open("groups", "w") as pipe:
             pipe.write(f"{os.getpgid(0)}\n")
@@ -62,7 +70,7 @@ def train_until_stopped():
         callbacks=[RobustDDP("auto", f=1), pl.callbacks.OnExceptionCheckpoint(".")],
         enable_progress_bar=False, enable_model_summary=False,
     )  # fmt: skip
-    trainer.fit(PreemptedNet(norm=True, lr=0.01), ckpt_path=CHECKPOINT if Path(CHECKPOINT).exists() else None)
+    trainer.fit(PreemptedNet(norm=True, lr=0.01), ckpt_path="previous.ckpt" if Path("previous.ckpt").exists() else None)
 
 
 def _read_process_groups(pipe):
@@ -99,7 +107,8 @@ def launch_and_preempt(folder, delay_s, python=None):
     assert (folder / CHECKPOINT).exists(), output
     assert "DataLoader worker" not in output, output
     assert "forcefully" not in output, output
-    return int((folder / "resumed").read_text()), torch.load(folder / CHECKPOINT, weights_only=False)["global_step"]
+    checkpoint = (folder / CHECKPOINT).replace(folder / "previous.ckpt")
+    return int((folder / "resumed").read_text()), torch.load(checkpoint, weights_only=False)["global_step"]
 
 
 def check_resumes_after_preemptions(folder, count, python=None):
@@ -108,9 +117,7 @@ def check_resumes_after_preemptions(folder, count, python=None):
     for _ in range(count + 1):
         resumed, step = launch_and_preempt(folder, generator.uniform(0, MAX_DELAY_S), python)
         print(f"resumed at step {resumed}, and saved step {step}", file=sys.stderr)
-        assert resumed == saved
-        # A stop after an epoch's last step gives that step up, and it may be the run's only one.
-        assert step > resumed or (step == resumed and (step + 1) % EPOCH_STEPS == 0)
+        assert step > resumed == saved
         saved = step
 
 
