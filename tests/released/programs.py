@@ -24,8 +24,6 @@ from tests.released.releases import FOLDER, LATEST_RELEASE
 
 ACCEPTED = {
     "examples/lightning_stalled_rank.py": "a rank hangs on purpose, and only torchrun restarts the job",
-    "docs/sites_reference.md: 339": "a new run on a table needs data.person",
-    "docs/sites_reference.md: 351": "it loads the model of that run",
 }
 """Program, or page with all its programs -> the reason why it differs."""
 SCRIPT_COMMAND = "python {}"

@@ -24,12 +24,7 @@ pytestmark = [
 ]
 
 # Breaks that stay, each with its reason. `*` stands for any text.
-ACCEPTED = {
-    "*(local): its default was (), is None": "`local=()` now declares that a peer has no head of its own",
-    "byzflow_flower.Robust(function_metrics): is gone": "a metric function gets the clients' own values",
-    "byzflow_lightning.RobustDDP*(metrics): is gone": "a logged name has its plain value, and robust/NAME the trimmed",
-    "key data.screening: is gone": "the user names the columns to exclude",
-}
+ACCEPTED: dict[str, str] = {}
 
 
 @pytest.fixture(scope="module")
