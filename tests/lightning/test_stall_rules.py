@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import lightning.pytorch as pl
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -217,6 +218,36 @@ def test_a_broken_store_neither_blames_a_rank_nor_holds_the_end_of_a_training(ki
     is_released.set()
     assert not caplog.records
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("digests", "hung", "saver"),
+    [
+        (["diverged", "good", "good"], [2], 1),
+        (["good", "diverged", "good"], [2], 0),
+        ([None, "diverged", "good", "good"], [2, 3], 2),  # an excluded rank has no digest
+        (["good", "diverged", "never"], [2], 0),  # a hung GPU
+    ],
+)
+def test_without_a_majority_the_later_digests_of_hung_ranks_choose_the_saver(digests, hung, saver):
+    store, n = dist.HashStore(), len(digests)
+    points = [digest and (7, digest) for digest in digests]
+
+    def make_post(_):
+        """Also answer for the other ranks: the hung ones only after the judge has read all other answers."""
+        number = first.status.number
+        has_others = first.posts and all(post.answered for rank, post in first.posts.items() if rank not in hung)
+        for rank in range(1, n):
+            if rank not in hung or (has_others and digests[rank] != "never"):
+                store.set(f"job/{rank}", msgspec.json.encode(Post(answered=number, digest=points[rank])))
+        return Post()
+
+    last_step = SimpleNamespace(paths=["file"], compute_digest=lambda: points[0], save=lambda: None)
+    first = member.Member(0, n, StoreClient(store, "job", 0, n), make_post, last_step, LocalRanks([]))
+    judge.Judge(first, last_step, None)._save_last_step(hung, [], "timeout")
+    first.client.close(300)
+    assert first.status.saver == saver
 
 
 @pytest.mark.slow

@@ -75,8 +75,8 @@ class Judge:
 
     @property
     def _conclusion_s(self) -> float:
-        """The longest time for a conclusion: to replace a judge, to get the stacks, to report, to compare, to save."""
-        return 3 * self._member.answer_s + 2 * (self._member.answer_s + self._save_s)
+        """The longest time for a conclusion: to replace a judge, get stacks, report, compare, break a tie, save."""
+        return 4 * self._member.answer_s + 2 * (self._member.answer_s + self._save_s)
 
     @property
     def _overdue_s(self) -> float:
@@ -289,23 +289,28 @@ class Judge:
     def _save_last_step(self, missing: Collection[int], silent: list[int], outcome: Outcome) -> None:
         """Let one rank save, and tell all ranks the outcome."""
         member = self._member
-        skipped = {*silent, *missing}  # a hung GPU computes no digest
-        saver = self._choose_saver(missing, skipped) if self._last_step.paths else None
-        unanswered = member.ask(
-            "save", skipped - {saver}, self._save_s, missing=tuple(missing), saver=saver, outcome=outcome
-        )
+        saver = self._choose_saver(missing, silent) if self._last_step.paths else None
+        skipped = {*silent, *missing} - {saver}
+        unanswered = member.ask("save", skipped, self._save_s, missing=tuple(missing), saver=saver, outcome=outcome)
         if saver in unanswered:
             log.warning(NOT_SAVED, f"rank {saver} has not finished in {self._save_s:.0f} s")
 
-    def _choose_saver(self, missing: Collection[int], skipped: Collection[int]) -> int | None:
+    def _choose_saver(self, missing: Collection[int], silent: list[int]) -> int | None:
         """Return a rank with the weights that most ranks remember. In a tie, the latest point wins."""
         member = self._member
-        unanswered = member.ask("digest", skipped, self._save_s)
-        posts = {
-            rank: post for rank, post in member.posts.items() if rank not in unanswered and post.state != "stopped"
-        }
-        digests = {rank: post.digest for rank, post in posts.items() if post.digest is not None}
-        if not digests:
+
+        def read_digests() -> dict[int, tuple[int, str]]:
+            unanswered = member.list_unanswered()
+            posts = {rank: post for rank, post in member.posts.items() if rank not in unanswered}
+            return {rank: post.digest for rank, post in posts.items() if post.digest and post.state != "stopped"}
+
+        def is_decided() -> bool:
+            votes = max(Counter(read_digests().values()).values(), default=0)
+            return 2 * votes > len(member.posts) or member.has_answers(silent)
+
+        member.ask("digest", {*silent, *missing}, self._save_s)  # a hung GPU computes no digest
+        member.wait_until(is_decided, member.answer_s)  # any other hung rank does, and may outvote a diverged one
+        if not (digests := read_digests()):
             log.warning(NOT_SAVED, self._last_step.find_obstacle() or "no rank can read its weights")
             return None
         counts = Counter(digests.values())

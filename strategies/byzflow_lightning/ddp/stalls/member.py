@@ -40,6 +40,7 @@ class Member:
         self.answer_s = ANSWER_BEATS * self.beat_s
         self.wakeup = Event()
         self.status = Status()
+        self._asked = Status()  # this rank's last request, which `status` loses if another judge takes over
         self.posts: dict[int, Post] = {}  # of all ranks, if this one is the judge
         self.answered = 0
         self.clock_s = 0.0
@@ -126,21 +127,20 @@ class Member:
 
     def ask(self, request: Request, skipped: Collection[int] = (), work_s: float = 0, **fields: Any) -> list[int]:
         """As the judge, send a request to all ranks, and return those that neither answer nor have left."""
-        number = self.status.number + 1
-        self.status = replace(self.status, request=request, number=number, **fields)
-        states = ("running",) if request == "stack" else ("running", "failed", "error")  # these have posted stacks
-
-        def list_silent() -> list[int]:
-            return [rank for rank, post in self.posts.items() if post.state in states and post.answered != number]
-
-        def has_all_answers() -> bool:
-            if not self.client.replies:
-                return self.is_isolated
-            return all(rank in skipped or self.local.has_ended(rank) for rank in list_silent())
-
+        self.status = self._asked = replace(self.status, request=request, number=self.status.number + 1, **fields)
         self.run_beat(0)
-        self.wait_until(has_all_answers, work_s + self.answer_s)
-        return list_silent()
+        self.wait_until(lambda: self.has_answers(skipped), work_s + self.answer_s)
+        return self.list_unanswered()
+
+    def list_unanswered(self) -> list[int]:
+        asked = self._asked
+        states = ("running",) if asked.request == "stack" else ("running", "failed", "error")  # these posted stacks
+        return [rank for rank, post in self.posts.items() if post.state in states and post.answered != asked.number]
+
+    def has_answers(self, skipped: Collection[int]) -> bool:
+        if not self.client.replies:
+            return self.is_isolated
+        return all(rank in skipped or self.local.has_ended(rank) for rank in self.list_unanswered())
 
     def end_request(self) -> None:
         self.status = replace(self.status, request="")
