@@ -220,34 +220,50 @@ def test_a_broken_store_neither_blames_a_rank_nor_holds_the_end_of_a_training(ki
     assert not list(tmp_path.iterdir())
 
 
+GOOD, DIVERGED, EARLIER, EXCLUDED, HUNG_GPU = (7, "good"), (7, "diverged"), (6, "earlier"), None, "no answer"
+
+
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    ("digests", "hung", "saver"),
+    ("digests", "late", "missing", "saver"),
     [
-        (["diverged", "good", "good"], [2], 1),
-        (["good", "diverged", "good"], [2], 0),
-        ([None, "diverged", "good", "good"], [2, 3], 2),  # an excluded rank has no digest
-        (["good", "diverged", "never"], [2], 0),  # a hung GPU
+        ([DIVERGED, GOOD, GOOD], [2], [2], 1),
+        ([GOOD, DIVERGED, GOOD], [2], [2], 0),
+        ([EXCLUDED, DIVERGED, GOOD, GOOD], [2, 3], [2, 3], 2),
+        ([DIVERGED, GOOD, EARLIER], [2], [2], 2),  # one of the first two is wrong
+        ([EXCLUDED, GOOD, EARLIER], [2], [2], 1),
+        ([DIVERGED, GOOD, GOOD, GOOD, GOOD], [1], [], 1),  # the order of the answers does not matter
+        ([GOOD, DIVERGED, HUNG_GPU], [], [2], 0),
+        ([GOOD, GOOD, HUNG_GPU], [], [], 0),  # after SIGTERM, a rank that answers is not missing
+        ([GOOD, HUNG_GPU], [], [], 0),
     ],
 )
-def test_without_a_majority_the_later_digests_of_hung_ranks_choose_the_saver(digests, hung, saver):
+def test_the_saver_has_the_weights_of_most_ranks_and_is_chosen_in_time(digests, late, missing, saver):
     store, n = dist.HashStore(), len(digests)
-    points = [digest and (7, digest) for digest in digests]
 
     def make_post(_):
-        """Also answer for the other ranks: the hung ones only after the judge has read all other answers."""
-        number = first.status.number
-        has_others = first.posts and all(post.answered for rank, post in first.posts.items() if rank not in hung)
+        """Also answer for the other ranks: the late ones only after the judge has read all other answers."""
+        has_others = first.posts and all(post.answered for rank, post in first.posts.items() if rank not in late)
         for rank in range(1, n):
-            if rank not in hung or (has_others and digests[rank] != "never"):
-                store.set(f"job/{rank}", msgspec.json.encode(Post(answered=number, digest=points[rank])))
+            if digests[rank] != HUNG_GPU and (has_others or rank not in late):
+                store.set(f"job/{rank}", msgspec.json.encode(Post(answered=first.status.number, digest=digests[rank])))
         return Post()
 
-    last_step = SimpleNamespace(paths=["file"], compute_digest=lambda: points[0], save=lambda: None)
+    last_step = SimpleNamespace(paths=["file"], compute_digest=lambda: digests[0])
     first = member.Member(0, n, StoreClient(store, "job", 0, n), make_post, last_step, LocalRanks([]))
-    judge.Judge(first, last_step, None)._save_last_step(hung, [], "timeout")
+    first.wait_until(lambda: len(first.posts) == n, 300)
+    assert judge.Judge(first, last_step, None)._choose_saver(missing, []) == saver
     first.client.close(300)
-    assert first.status.saver == saver
+    assert first.clock_s < judge.MIN_SAVE_S  # torchrun kills the ranks so long after its SIGTERM
+
+
+@pytest.mark.medium
+def test_a_rank_whose_store_has_never_replied_waits_for_its_own_digest():
+    store = mock.Mock(**{"set.side_effect": RuntimeError})
+    last_step = SimpleNamespace(paths=["file"], compute_digest=lambda: GOOD, find_obstacle=str)
+    rank = member.Member(1, 3, StoreClient(store, "job", 1, 3), lambda _: Post(), last_step, LocalRanks([]))
+    assert judge.Judge(rank, last_step, None)._choose_saver([0], []) == 1
+    rank.client.close(300)
 
 
 @pytest.mark.slow

@@ -133,7 +133,7 @@ class Judge:
             member.run_beat(member.beat_s)
             if self._is_acting() and self._overdue_s >= 0:
                 member.status = replace(member.status, outcome="timeout")
-            elif self._overdue_s >= member.answer_s + self._save_s:  # the judge has left, and so has the saver
+            elif self._overdue_s >= 2 * member.answer_s + self._save_s:  # the judge has left, and so has the saver
                 return Phase.EXITING
         if member.status.outcome != "timeout":
             return Phase.LEAVING
@@ -296,22 +296,21 @@ class Judge:
             log.warning(NOT_SAVED, f"rank {saver} has not finished in {self._save_s:.0f} s")
 
     def _choose_saver(self, missing: Collection[int], silent: list[int]) -> int | None:
-        """Return a rank with the weights that most ranks remember. In a tie, the latest point wins."""
+        """Return a rank with the weights that most ranks remember. A tie goes to weights that no rank contradicts."""
         member = self._member
+        skipped, half = {*silent, *missing}, len(member.posts) / 2
 
-        def read_digests() -> dict[int, tuple[int, str]]:
-            unanswered = member.list_unanswered()
-            posts = {rank: post for rank, post in member.posts.items() if rank not in unanswered}
-            return {rank: post.digest for rank, post in posts.items() if post.digest and post.state != "stopped"}
+        def count_votes() -> int:
+            return max(Counter(member.read_digests().values()).values(), default=0)
 
-        def is_decided() -> bool:
-            votes = max(Counter(read_digests().values()).values(), default=0)
-            return 2 * votes > len(member.posts) or member.has_answers(silent)
-
-        member.ask("digest", {*silent, *missing}, self._save_s)  # a hung GPU computes no digest
-        member.wait_until(is_decided, member.answer_s)  # any other hung rank does, and may outvote a diverged one
-        if not (digests := read_digests()):
+        member.ask("digest", skipped=range(len(member.posts)))
+        member.wait_until(lambda: member.has_answers(skipped) or count_votes() >= half, member.answer_s + self._save_s)
+        # A hung rank may outvote a diverged one. But a hung GPU computes no digest, so this wait is short.
+        member.wait_until(lambda: member.has_answers(skipped if count_votes() > half else silent), member.answer_s)
+        if not (digests := member.read_digests()):
             log.warning(NOT_SAVED, self._last_step.find_obstacle() or "no rank can read its weights")
             return None
-        counts = Counter(digests.values())
-        return max(digests, key=lambda rank: (counts[digests[rank]], rank not in missing, digests[rank][0], -rank))
+        votes = Counter(digests.values())
+        versions = Counter(point for point, _ in votes)
+        support = {rank: (votes[digest], versions[digest[0]] == 1) for rank, digest in digests.items()}
+        return max(digests, key=lambda rank: (support[rank], rank not in missing, digests[rank][0], -rank))

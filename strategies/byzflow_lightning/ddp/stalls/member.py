@@ -130,17 +130,21 @@ class Member:
         self.status = self._asked = replace(self.status, request=request, number=self.status.number + 1, **fields)
         self.run_beat(0)
         self.wait_until(lambda: self.has_answers(skipped), work_s + self.answer_s)
-        return self.list_unanswered()
+        return self._list_unanswered()
 
-    def list_unanswered(self) -> list[int]:
+    def _list_unanswered(self) -> list[int]:
         asked = self._asked
         states = ("running",) if asked.request == "stack" else ("running", "failed", "error")  # these posted stacks
         return [rank for rank, post in self.posts.items() if post.state in states and post.answered != asked.number]
 
     def has_answers(self, skipped: Collection[int]) -> bool:
-        if not self.client.replies:
-            return self.is_isolated
-        return all(rank in skipped or self.local.has_ended(rank) for rank in self.list_unanswered())
+        if not self._replies and not self.is_isolated:
+            return False
+        return all(rank in skipped or self.local.has_ended(rank) for rank in self._list_unanswered())
+
+    def read_digests(self) -> dict[int, tuple[int, str]]:
+        posts = {rank: post for rank, post in self.posts.items() if post.answered == self._asked.number}
+        return {rank: post.digest for rank, post in posts.items() if post.digest and post.state != "stopped"}
 
     def end_request(self) -> None:
         self.status = replace(self.status, request="")
