@@ -240,6 +240,7 @@ GOOD, DIVERGED, EARLIER, EXCLUDED, HUNG_GPU = (7, "good"), (7, "diverged"), (6, 
 )
 def test_the_saver_has_the_weights_of_most_ranks_and_is_chosen_in_time(digests, late, missing, saver):
     store, n = dist.HashStore(), len(digests)
+    store.set(f"job/{n - 1}", msgspec.json.encode(Post(digest=(8, "of an earlier request"))))
 
     def make_post(_):
         """Also answer for the other ranks: the late ones only after the judge has read all other answers."""
