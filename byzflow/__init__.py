@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from byzflow.common.lazy import export_lazily
 
-__version__ = "0.17.0"
+__version__ = "0.18.0.dev0"
 
 if TYPE_CHECKING:
     from byzflow import upgrade as upgrade
