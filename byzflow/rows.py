@@ -52,7 +52,7 @@ class _Arranged:
     def vectors(self, name: str, values: Sequence[Any]) -> Rows:
         """Return more vectors of the same layout, such as the momentum of each row."""
         plain = read_plain_rows(values) if len(values) else None
-        if plain is not None and self.layout.device == CPU and plain[1].leaves == self.layout.leaves:
+        if plain is not None and plain[1].device == self.layout.device and plain[1].leaves == self.layout.leaves:
             return Rows(plain[0], self.layout)
         try:
             sources = tuple(_flatten_row(i, value, self.layout, strict=False) for i, value in enumerate(values))
@@ -148,7 +148,7 @@ class Rows(_Arranged):
             return torch.stack([source[0].index_select(0, positions) for source in self.sources]).to(self.layout.dtype)
         out = torch.empty((self.n, coordinates.numel()), dtype=self.layout.dtype, device=self.layout.device)
         leaves = self.layout.leaves
-        groups = group_by_type([(k, leaf.numel, leaf.dtype) for k, leaf in enumerate(leaves)])
+        groups = group_by_type([(k, leaf.numel, leaf.dtype) for k, leaf in enumerate(leaves)], self.layout.device)
         sizes = [sum([leaves[k].numel for k in group]) for group in groups]
         joined = Layout(tuple(Leaf(None, (size,), out.dtype, size) for size in sizes), self.layout.device)
         for k, indices, positions in joined.places(coordinates):

@@ -16,14 +16,14 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.engine import kernels
+from byzflow.engine import device_passes, kernels
 from byzflow.engine.clamping import ClampedResult, iter_shifted_tables
 from byzflow.engine.passes import fill_spans
 from byzflow.engine.row_table import KINDS, RowTable, get_kernel_dtype, pack_addresses
 from byzflow.engine.tile_math import choose_tile_width
 from byzflow.errors import ContractError
 from byzflow.gram import Floats
-from byzflow.layout import CPU, Flat, Span, send_to_device
+from byzflow.layout import CPU, Flat, Span
 from byzflow.rows import MAX_MAGNITUDE, TILE_ELEMENTS, AnyRows, Rows, Shifted, clamp_to_float64
 
 Indices = NDArray[np.int64]
@@ -127,7 +127,10 @@ class ArrayPasses:
         self.sizes = np.array([leaf.numel for leaf in rows.layout.leaves], np.int64)
         self._library = kernels.load_library() if rows.layout.device == CPU else None
         self._tables = _list_tables_in_place(rows) if self._library else None
-        sums = self._measure_compiled(self._library) if self._library else self._measure_tiles()
+        if rows.layout.device != CPU:
+            sums = device_passes.measure_arrays(rows)
+        else:
+            sums = self._measure_compiled(self._library) if self._library else self._measure_tiles()
         self.is_finite: NDArray[np.bool_] = np.isfinite(sums[..., 2].max(0))
         sums[:, ~self.is_finite] = 0
         self.norms = ArrayNorms.from_sums(sums)
@@ -291,7 +294,7 @@ class ArrayPasses:
     def _iter_blocks(self) -> Iterator[tuple[Span, list[slice]]]:
         """Yield spans, each with the groups of rows to read together. Each piece of a row costs microseconds."""
         rows = self._rows
-        is_stored = isinstance(rows, Rows | Shifted) and rows.layout.device == CPU
+        is_stored = isinstance(rows, Rows | Shifted)
         for span in rows.layout.spans(TILE_ELEMENTS if is_stored else choose_tile_width(rows)):
             height = TILE_ELEMENTS // (span.stop - span.start) if is_stored else rows.n
             yield span, [slice(first, first + height) for first in range(0, rows.n, height)]
@@ -300,7 +303,7 @@ class ArrayPasses:
         return self._rows.take(range(self.n)[group]).tile(span)
 
     def _measure_tiles(self) -> Floats:
-        sums = torch.zeros((len(self.sizes), self.n, 3), dtype=torch.float64, device=self._rows.layout.device)
+        sums = torch.zeros((len(self.sizes), self.n, 3), dtype=torch.float64, device=CPU)
         for span, groups in self._iter_blocks():
             for group in groups:
                 l1, squares, peaks = sums[span.leaf, group].unbind(1)
@@ -309,12 +312,12 @@ class ArrayPasses:
                 tile = clamp_to_float64(tile)
                 l1 += tile.sum(1)
                 squares += tile.square_().sum(1)
-        return sums.cpu().numpy()
+        return sums.numpy()
 
     def _sum_tiles(self, rule: Floats, audit: bool) -> tuple[Flat, Floats]:
         """Return the same as `_sum_compiled`, with torch."""
         layout = self._rows.layout
-        table = send_to_device(torch.from_numpy(rule), layout.device)
+        table = torch.from_numpy(rule)
         (answer,) = layout.empty(1)
         sums = table.new_zeros((self.n, 2))
         for span, groups in self._iter_blocks():
@@ -334,7 +337,7 @@ class ArrayPasses:
             if audit:
                 for group in groups:
                     sums[group, 1] += clamp_to_float64(self._read_block(span, group)).sub_(total).square_().sum(1)
-        return answer, sums.cpu().numpy() if audit else np.empty(0)
+        return answer, sums.numpy() if audit else np.empty(0)
 
 
 def sum_rows(passes: ArrayPasses, rule: ClippedSum, audit: bool = False) -> ClampedResult:
@@ -342,6 +345,8 @@ def sum_rows(passes: ArrayPasses, rule: ClippedSum, audit: bool = False) -> Clam
     rule = ClippedSum(rule.scales, rule.limits, rule.weights * passes.is_finite)
     if passes._library:
         answer, sums = passes._sum_compiled(passes._library, pack_sum(rule), audit)
+    elif passes._rows.layout.device != CPU:
+        answer, sums = device_passes.sum_clipped(passes._rows, pack_sum(rule), audit)
     else:
         answer, sums = passes._sum_tiles(pack_sum(rule), audit)
     if not audit:

@@ -6,6 +6,7 @@ No pass waits for the device before its end, and then it fetches all that the ho
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import accumulate
 
 import numpy as np
 import torch
@@ -31,6 +32,7 @@ MIN_RELATIVE_SPREAD = 1e-3  # squared distances over squared norms: above it, a 
 # The error of an average grows with its terms.
 MAX_FLOAT32_TERMS = 64
 MIN_FLOAT32_WEIGHT = 1e-30  # well above the numbers that float32 holds with fewer digits
+MAX_PIECE = 1 << 15  # one block of threads reduces each piece
 
 
 def compute_inner_products(rows: AnyRows, vectors: Sequence[AnyRows]) -> tuple[Tensor, Tensor]:
@@ -117,6 +119,67 @@ def compute_squared_norms(rows: AnyRows) -> tuple[Tensor, Tensor]:
         sums[0].add_(torch.linalg.vector_norm(tile, dim=1).square_())
     squares, flags = sums.cpu()
     return squares, (flags > 0) | ~squares.isfinite()
+
+
+def measure_arrays(rows: AnyRows) -> Lines:
+    """Return the L1, squared L2 and maximum norm of each leaf of each row, (leaves, n, 3)."""
+    parts, owners = [], []  # the norms of pieces, and the leaf of each piece
+    for spans in _iter_tile_spans(rows):
+        pieces = [(k, min(MAX_PIECE, b - at)) for k, a, b in spans for at in range(a, b, MAX_PIECE)]
+        parts.append(_measure_pieces(read_spans(rows, spans), [length for _, length in pieces]))
+        owners += [k for k, _ in pieces]
+    sums = np.zeros((len(rows.layout.leaves), rows.n, 3))
+    if parts:
+        norms = torch.cat(parts).cpu().numpy()
+        firsts = np.flatnonzero(np.diff(owners, prepend=-1))
+        measured_leaves = np.take(owners, firsts)
+        sums[measured_leaves] = np.add.reduceat(norms, firsts)
+        with np.errstate(invalid="ignore"):  # for a row with NaN
+            sums[measured_leaves, :, 2] = np.maximum.reduceat(norms[..., 2], firsts)
+    return sums
+
+
+def _measure_pieces(tile: Tensor, lengths: list[int]) -> Tensor:
+    """Return the three norms of consecutive pieces of a tile, (pieces, n, 3). It overwrites the tile."""
+    offsets = send_to_device(torch.from_numpy(np.cumsum([0, *lengths * len(tile)])), tile.device)
+    values = tile.abs_().view(-1)
+    peaks = torch.segment_reduce(values, "max", offsets=offsets, unsafe=True).double()
+    values = clamp_to_float64(values)
+    l1 = torch.segment_reduce(values, "sum", offsets=offsets, unsafe=True)
+    squares = torch.segment_reduce(values.square_(), "sum", offsets=offsets, unsafe=True)
+    return torch.stack([l1, squares, peaks], 1).view(len(tile), -1, 3).transpose(0, 1)
+
+
+def sum_clipped(rows: AnyRows, rules: Lines, audit: bool) -> tuple[Flat, Lines]:
+    """Return the sum of weight * clip(row, limit), with these two numbers for each leaf and row in `rules`.
+
+    An audit adds (n, 2): each row's product with its term of the sum, and its squared distance to the sum.
+    """
+    (answer,), blocks = allocate_answers(rows.layout, 1)
+    sums = torch.zeros((rows.n, 2), dtype=torch.float64, device=rows.layout.device)
+    for leaves, block in blocks:
+        for spans, target in pair_tiles(rows.layout, leaves, block, choose_tile_width(rows)):
+            _sum_clipped_tile(read_spans(rows, spans), spans, rules, target, sums if audit else None)
+    return answer, sums.cpu().numpy() if audit else np.empty(0)
+
+
+def _sum_clipped_tile(tile: Tensor, spans: list[Span], rules: Lines, target: Tensor, sums: Tensor | None) -> None:
+    own_rules = send_to_device(torch.from_numpy(rules[[span.leaf for span in spans]].T.copy()), tile.device)
+    highest, weights = own_rules[0].to(tile.dtype), own_rules[1]
+    lowest = -highest
+    if len(spans) > 1:  # give each column the numbers of its span
+        ends = send_to_device(torch.tensor([*accumulate(b - a for _, a, b in spans)]), tile.device)
+        columns = torch.bucketize(torch.arange(tile.shape[1], device=tile.device), ends, right=True)
+        lowest, highest, weights = (part.index_select(1, columns) for part in (lowest, highest, weights))
+    tile.nan_to_num_(0, 0, 0)  # such rows have the weight 0
+    if tile.dtype == torch.float64:
+        clamp_to_float64(tile)
+    terms = weights.expand_as(tile).contiguous().mul_(tile.clamp(lowest, highest))
+    total = terms.sum(0)
+    target.copy_(total)
+    if sums is not None:
+        sums[:, 0] += terms.mul_(tile).sum(1)
+        sums[:, 1] += torch.linalg.vector_norm(tile - total, dim=1).square_()
 
 
 def compute_squared_distances(rows: AnyRows, value: AnyRows) -> Tensor:

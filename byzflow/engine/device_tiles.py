@@ -13,7 +13,7 @@ from torch import Tensor
 
 from byzflow.common.torch_internals import copy_tensors
 from byzflow.layout import Flat, Layout, Span
-from byzflow.rows import AnyRows, Mixed, Ranked, Rows, Shifted, clamp_to_float64, combine_tile
+from byzflow.rows import AnyRows, Mixed, Rows, Shifted, clamp_to_float64, combine_tile
 
 
 def group_leaves(layout: Layout) -> dict[torch.dtype, list[int]]:
@@ -50,9 +50,6 @@ def read_spans(rows: AnyRows, spans: Sequence[Span]) -> Tensor:
     elif isinstance(rows, Mixed) and rows.parts:
         points = read_float64(rows.parts, spans)
         tile = rows.weights @ points if rows.lines.all() else combine_tile(rows.weights, points)
-    elif isinstance(rows, Ranked):
-        values = rows.rank(Rows.of(read_spans(rows.rows, spans)))
-        tile = values.to(rows.layout.leaves[spans[0].leaf].dtype).to(rows.dtype).unsqueeze(0)  # rounded as on the CPU
     else:
         tile = torch.cat([rows.tile(span) for span in spans], 1)
     return tile

@@ -485,10 +485,12 @@ def _apply_nonfinite_policy(
     return Call(reduced, rows.take(indices), indices, {}, selected, nonfinite, bound)
 
 
-def _make_pivot_row(rows: AnyRows, pivot: CoordinateWise, call: Call) -> Ranked:
-    """Return the result of the column rule `pivot`, such as the median, as a row that is computed when it is read."""
+def _make_pivot_row(rows: AnyRows, pivot: CoordinateWise, call: Call) -> Ranked | Rows:
+    """Return the result of the column rule `pivot`, such as the median. On a CPU, it is computed when it is read."""
     columns = call.bind_columns(pivot)
     rule = call.get_kernel_rule(pivot, rows.n)
+    if rows.layout.device != CPU:
+        return Rows(tuple(compute_columns(rows, columns, rule=rule)[0]), rows.layout)
     return Ranked(rows, lambda part: compute_columns(part, columns, rule=rule)[0][0][0])
 
 

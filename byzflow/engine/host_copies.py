@@ -15,7 +15,7 @@ from torch import Tensor
 
 from byzflow.engine.extras import PerRow
 from byzflow.layout import CPU, send_to_device, supports_float64
-from byzflow.rows import AnyRows, Mixed, Ranked, Rows, Shifted
+from byzflow.rows import AnyRows, Mixed, Rows, Shifted
 
 COPY_ELEMENTS = 1 << 24  # about the most that is joined for one copy
 
@@ -61,8 +61,6 @@ def copy_rows_to_host(rows: AnyRows) -> AnyRows:
     if isinstance(rows, Mixed):
         parts = [copy_rows_to_host(part) for part in rows.parts]
         return rows.copy_with(replace(rows.layout, device=CPU), parts, rows.lines)
-    if isinstance(rows, Ranked):
-        return Ranked(copy_rows_to_host(rows.rows), rows.rank)
     return _copy_stored_rows(rows) if isinstance(rows, Rows) else rows
 
 

@@ -41,12 +41,13 @@ MIN_SPLIT_COORDINATES = 1 << 15  # coordinates of 8 rows below which a second th
 MAX_SUM_PARTS = 16
 MIN_GRAM_PART_COORDINATES = 1 << 13  # the n x n result of a part costs as much as several hundred coordinates
 MAX_RANKED_ROWS = 4096  # rows: beyond it comparator networks grow too long to build
-SUM_ORDER = 5
+SUM_ORDER = 6
 """The order in which these kernels add numbers. Ledgers hold it, because another order may change the last bit.
 
 From 2 on, mixings are sums of differences, and summed ranks have no order. From 3 on, n x n work has one thread.
 From 4 on, the arrays of a row are summed in one call, also those of 16 bits, and some n x n work is compiled.
-From 5 on, Triton has another kernel for the Gram matrix of a few rows."""
+From 5 on, Triton has another kernel for the Gram matrix of a few rows.
+From 6 on, a GPU clips and sums several arrays in one tile. It keeps no earlier order for that."""
 MIN_SPARSE_PRODUCTS = 1 << 22  # products of a mixing below which a search for equal weights does not pay
 
 

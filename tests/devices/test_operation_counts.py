@@ -20,13 +20,28 @@ from tests.second_device import DEVICE, SIMULATED_DEVICE
 if DEVICE != SIMULATED_DEVICE:
     pytest.skip("only the second device counts its work", allow_module_level=True)
 
-from benchmarks.speed.device_work import count_call
+from benchmarks.speed.device_work import count_call, count_rank_step, count_server_round
 from tests.second_device.device import count_work
 
 BIAS_TEST = "monitored_mean(detect_bias=true, discount_repeats=true)"
 
 
-def test_the_default_aggregator_is_lean():
+@pytest.mark.parametrize(("array_size", "trained"), [(256, None), (256, 3), (10_000, None)])
+def test_a_round_of_a_server_takes_no_more_operations_for_more_arrays(array_size, trained):
+    (few, _), (many, row_bytes) = (count_server_round(arrays, array_size, trained) for arrays in (20, 60))
+    assert many.operations.total() <= few.operations.total() + 10 <= 250  # the search for equal numbers varies
+    assert many.waits.total() <= 15
+    assert trained or many.bytes / row_bytes <= 66
+
+
+def test_the_rule_of_ranks_is_lean():
+    work, row_bytes = count_rank_step(8192)
+    assert work.waits.total() == 1
+    assert work.operations.total() <= 13
+    assert work.bytes / row_bytes <= 17
+
+
+def test_a_chain_is_lean():
     work, row_bytes = count_call("arc | caf")
     assert work.waits.total() == 1
     assert work.operations.total() <= 10

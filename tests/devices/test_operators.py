@@ -217,6 +217,17 @@ def test_a_ledger_of_a_device_verifies(setting, tmp_path):
         assert all("xpu" in fault.what for fault in faults)
 
 
+def test_a_difference_in_an_earlier_order_of_a_device_names_the_version(tmp_path, monkeypatch):
+    inputs = dict(zip("abc", draw_normal_tensor(3, 4).to(DEVICE), strict=True))
+    with monkeypatch.context() as patch, ledger.Ledger(tmp_path / "a.jsonl", "a", tmp_path) as record:
+        patch.setattr(ledger, "SUM_ORDER", 5)
+        record.record(0, "median", inputs, byzflow.aggregate("median", list(inputs.values())))
+        record.record(1, "median", inputs, inputs["a"] + 1)
+    (fault,) = ledger.check(tmp_path / "a.jsonl", tmp_path)
+    assert fault.round == 1
+    assert "an older byzflow" in fault.what
+
+
 @pytest.mark.parametrize("setting", TORCH_SETTINGS)
 def test_the_servers_loss_gets_candidates_on_the_device_of_the_rows(setting):
     rows, devices = draw_normal_tensor(3, 4).to(DEVICE), set()

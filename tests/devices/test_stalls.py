@@ -1,24 +1,23 @@
 """A lost rank is named, and its job restarts without loss, although hosts run ahead of GPUs that raise no error.
 
-With `make test-device DEVICE=cuda` and three GPUs, the ranks run on those, with NCCL.
+With `make test-device DEVICE=cuda`, the ranks run on real GPUs, with NCCL. With fewer than three, they share one.
 """
 
 import sys
 
 import pytest
-import torch
 
 from tests.devices.cpu_comparison import needs_simulation
 from tests.lightning.restart_loaders import needs_loaders
-from tests.lightning.restarts import ERROR_TEXT, RANKS, Fault, Job, make_restart_check, read_saved_step
+from tests.lightning.restarts import ERROR_TEXT, Fault, Job, make_restart_check, read_saved_step
 from tests.second_device import DEVICE, SIMULATED_DEVICE
 from tests.tiers import weekly_case
 
-HAS_DEVICES = DEVICE == SIMULATED_DEVICE or (DEVICE.startswith("cuda") and torch.cuda.device_count() >= RANKS)
+HAS_DEVICES = DEVICE == SIMULATED_DEVICE or DEVICE.startswith("cuda")
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals"),
-    pytest.mark.skipif(not HAS_DEVICES, reason=f"it needs {RANKS} GPUs"),
+    pytest.mark.skipif(not HAS_DEVICES, reason="it needs a GPU"),
     needs_loaders,
 ]
 

@@ -234,9 +234,15 @@ def list_callbacks(job):
     return [*callbacks, OnExceptionCheckpoint(RESCUE.parent)]
 
 
+def shares_gpu(device):
+    return device.startswith("cuda") and torch.cuda.device_count() < RANKS
+
+
 def choose_hardware(device):
+    if shares_gpu(device):
+        return {"accelerator": "cuda", "strategy": "ddp", "devices": 1, "num_nodes": RANKS}
     if device != SIMULATED_DEVICE:
-        return {"accelerator": device.partition(":")[0], "strategy": "ddp"}
+        return {"accelerator": device.partition(":")[0], "strategy": "ddp", "devices": RANKS}
     from tests.second_device import process_group, streams
     from tests.second_device.lightning import SecondAccelerator
 
@@ -245,7 +251,7 @@ def choose_hardware(device):
     if Path("full device").exists():
         streams.DeviceModule.mem_get_info = lambda *_: (0, 2**34)
     strategy = pl.strategies.DDPStrategy(process_group_backend=process_group.BACKEND)
-    return {"accelerator": SecondAccelerator(), "strategy": strategy}
+    return {"accelerator": SecondAccelerator(), "strategy": strategy, "devices": RANKS}
 
 
 def start_timeout_after_fault(trainer):
@@ -263,7 +269,7 @@ def train(job, fault):
         watch.identify_process = lambda pid: ""
     module = (Classifier if fault is None else add_fault(fault.hook))(job, fault)
     trainer = pl.Trainer(
-        **choose_hardware(job.device), devices=RANKS, use_distributed_sampler=job.loader != "unequal",
+        **choose_hardware(job.device), use_distributed_sampler=job.loader != "unequal",
         accumulate_grad_batches=1 if job.extra == "manual" else ACCUMULATION,
         max_epochs=EPOCHS, max_steps=EPOCHS * 3 if job.extra == "max_steps" else -1,
         callbacks=[{"RobustDDP": RobustDDP, "RankWatch": RankWatch}[job.tool](), *list_callbacks(job)],
@@ -277,6 +283,9 @@ def train(job, fault):
 
 def run_rank(rank, port, job, fault):
     places = {"RANK": rank, "LOCAL_RANK": rank, "GROUP_RANK": 0, "WORLD_SIZE": RANKS, "LOCAL_WORLD_SIZE": RANKS}
+    if shares_gpu(job.device):  # NCCL refuses two ranks of one host on a GPU, so each claims a host of its own
+        places |= {"NCCL_HOSTID": f"rank{rank}", "NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": 1}
+        places |= {"LOCAL_RANK": 0, "GROUP_RANK": rank, "LOCAL_WORLD_SIZE": 1}
     has_agent = fault is None or fault.site != "own store"
     places |= {"MASTER_PORT": port, "MASTER_ADDR": "127.0.0.1", "TORCHELASTIC_USE_AGENT_STORE": has_agent}
     os.environ |= {name: str(value) for name, value in places.items()} | {"TORCHELASTIC_RUN_ID": "tests"}

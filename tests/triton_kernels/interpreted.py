@@ -38,7 +38,7 @@ def list_launched_kernels(work):
 
 
 @pytest.mark.weekly
-def test_the_default_aggregator_is_lean():
+def test_a_chain_is_lean():
     work, row_bytes = count_call("arc | caf", array_size=128)
     assert list_launched_kernels(work) == {"gram", "combine"}
     assert work.waits.total() == 1

@@ -33,7 +33,7 @@ from byzflow.aggregation.participation import NOTHING_USABLE, count_required_par
 from byzflow.aggregation.round.receiver import Receiver
 from byzflow.aggregation.round.updates import Changes, RoundUpdates
 from byzflow.aggregation.validation.server_loss import Loss
-from byzflow.common.arrays.array_groups import can_join, group_arrays, join_group, split_group
+from byzflow.common.arrays.array_groups import can_join, group_arrays, join_group, map_arrays, split_group
 from byzflow.common.arrays.flat_arrays import read_plain_rows
 from byzflow.common.arrays.numerics import is_finite, select_lower_median
 from byzflow.common.torch_internals import shares_memory
@@ -96,7 +96,7 @@ class SentUpdates(RoundUpdates):
             original = _read_start(start)
             start_forms = _list_forms(original)
             structure = _check_start(start_forms, structure)
-            self.start = {name: copy_array(array) for name, array in original.items()}  # `server_loss` may load others
+            self.start = map_arrays(copy_array, original)  # `server_loss` may load others
         self.origin: Arrays = dict(self.start)
         self._replacements: dict[Any, tuple[Any, Any]] = {}  # where `start` has Inf, and the new values there
         self.rejected: dict[Any, str] = {}
@@ -187,7 +187,7 @@ class SentUpdates(RoundUpdates):
         arrays = (weights or make_zero_update(self._select_weights(self.models[0]))) | self._buffers
         for name, change in statistics.items():
             arrays[name] = _convert_array(np.asarray(change), self._buffers[name])
-        arrays |= {name: _add_start(arrays[name], old) for name, old in self.start.items()}
+        arrays |= map_arrays(_add_change, self.start, arrays)
         for name, (is_infinite, values) in self._replacements.items():
             arrays[name][is_infinite] = values
         if counted:
@@ -445,7 +445,7 @@ def _subtract_start(array: Any, start: Any) -> Leaf:
     return difference
 
 
-def _add_start(difference: Any, start: Any) -> Leaf:
+def _add_change(start: Any, difference: Any) -> Leaf:
     total = start + difference
     if not isinstance(start, Tensor):
         return np.asarray(total, start.dtype)

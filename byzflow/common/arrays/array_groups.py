@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from typing import Any, TypeGuard
 
 import numpy as np
 import torch
@@ -12,8 +12,10 @@ from torch import Tensor
 
 from byzflow.common.arrays.numerics import BLOCK_ELEMENTS
 from byzflow.common.torch_internals import flatten_tensors
+from byzflow.layout import CPU
 
 MAX_JOINED_ELEMENTS = 1 << 13  # the copy of a larger array takes longer than the calls that it saves
+MAX_DEVICE_GROUP_ELEMENTS = 1 << 25  # a GPU copies as many in the time of a few calls
 
 
 def can_join(array: Any) -> bool:
@@ -27,9 +29,14 @@ def can_join(array: Any) -> bool:
 def group_arrays[Key](arrays: Mapping[Key, Any]) -> list[list[Key]]:
     """Return the keys in their order, as runs of small arrays of one dtype and device that `can_join` accepts.
 
-    Each other array is alone. A group has at most `BLOCK_ELEMENTS` numbers, so its copy stays in the cache.
+    Each other array is alone. On a CPU, a group has at most `BLOCK_ELEMENTS` numbers, so its copy stays in the cache.
     """
-    return group_by_type(map(_describe_array, arrays, arrays.values()))
+    first = next(iter(arrays.values()), None)
+    return group_by_type(map(_describe_array, arrays, arrays.values()), first.device if is_on_device(first) else CPU)
+
+
+def is_on_device(array: object) -> TypeGuard[Tensor]:
+    return isinstance(array, Tensor) and not array.is_cpu
 
 
 def _describe_array[Key](key: Key, array: Any) -> tuple[Key, int, Hashable]:
@@ -38,17 +45,18 @@ def _describe_array[Key](key: Key, array: Any) -> tuple[Key, int, Hashable]:
     return key, array.size, array.dtype.char if can_join(array) else None
 
 
-def group_by_type[Key](forms: Iterable[tuple[Key, int, Hashable]]) -> list[list[Key]]:
+def group_by_type[Key](forms: Iterable[tuple[Key, int, Hashable]], device: torch.device) -> list[list[Key]]:
     """Do the same for the key, the size and the type of each array. One whose type is None stays alone."""
     groups: list[list[Key]] = []
     group_type = None
     room = 0
+    max_size, capacity = (MAX_JOINED_ELEMENTS, BLOCK_ELEMENTS) if device == CPU else (MAX_DEVICE_GROUP_ELEMENTS,) * 2
     for key, size, array_type in forms:
-        is_small = size <= MAX_JOINED_ELEMENTS
+        is_small = size <= max_size
         if not is_small or array_type is None or array_type != group_type or size > room:
             groups.append([])
             group_type = array_type if is_small else None
-            room = BLOCK_ELEMENTS
+            room = capacity
         groups[-1].append(key)
         room -= size
     return groups
@@ -64,6 +72,22 @@ def join_group(arrays: Any, keys: Sequence[Any]) -> Any:
         return np.concatenate(parts, axis=None)
     with torch.no_grad():
         return flatten_tensors(parts)
+
+
+def map_arrays[Key](function: Callable[..., Any], *models: Mapping[Key, Any]) -> dict[Key, Any]:
+    """Return an elementwise function of the arrays with each key of the first model.
+
+    On a GPU, it is called once for each group, and the results are views.
+    """
+    first = models[0]
+    results = dict.fromkeys(first)
+    on_device = {key: array for key, array in first.items() if is_on_device(array)}
+    by_kind = sorted(on_device.items(), key=lambda item: item[1].is_floating_point())  # no counter interrupts a group
+    for keys in group_arrays(dict(by_kind)):
+        results |= split_group(function(*[join_group(model, keys) for model in models]), first, keys)
+    if len(on_device) < len(first):
+        results |= {key: function(*[model[key] for model in models]) for key in first if key not in on_device}
+    return results
 
 
 def split_group[Key](joined: Any, arrays: Any, keys: Sequence[Key]) -> dict[Key, Any]:

@@ -19,7 +19,7 @@ from byzflow.layout import CPU, Layout, Leaf
 FLOAT_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 _TORCH_DTYPES = {np.dtype("f2"): torch.float16, np.dtype("f4"): torch.float32, np.dtype("f8"): torch.float64}
 _GET_FORM: dict[type, Callable[[Any], Any]] = {
-    Tensor: attrgetter("shape", "dtype", "is_cpu", "layout"),
+    Tensor: attrgetter("shape", "dtype", "device", "layout"),
     np.ndarray: attrgetter("shape", "dtype"),
 }
 _IS_CONTIGUOUS_ARRAY = attrgetter("flags.c_contiguous")
@@ -38,7 +38,7 @@ def check_storage(tensors: Iterable[Tensor]) -> None:
 
 
 class FlatArrays(Sequence[Tensor]):
-    """The contiguous arrays of one row on the CPU, as flat tensors in the same memory.
+    """The contiguous arrays of one row, as flat tensors in the same memory.
 
     Each flat tensor is made when it is read, because it takes microseconds and about a kilobyte. The compiled kernels
     only need the addresses. The arrays are all tensors, or all numpy arrays in native byte order.
@@ -156,7 +156,7 @@ def view_as_tensor(values: np.ndarray[Any, Any]) -> Tensor:
 
 
 def read_plain_rows(rows: Sequence[Any], borrow: bool = False) -> tuple[tuple[FlatArrays, ...], Layout] | None:
-    """Return dicts or lists of contiguous arrays on the CPU that agree in keys, order, shapes and dtypes; else None.
+    """Return dicts or lists of contiguous arrays that agree in keys, order, shapes, dtypes and device; else None.
 
     Models have hundreds of arrays, so no check here loops over them in Python. `Rows.of` checks other rows one by one.
     The result holds aliases, which keep their shape and memory. `borrow` saves that time for rows that nobody keeps.
@@ -188,9 +188,10 @@ def read_plain_rows(rows: Sequence[Any], borrow: bool = False) -> tuple[tuple[Fl
 def _make_plain_layout(names: tuple[str, ...] | None, kind: type, forms: tuple[Any, ...]) -> Layout | None:
     """Return the layout of arrays with these results of `_GET_FORM`; None if `FlatArrays` cannot hold them."""
     leaves = []
+    device = forms[0][2] if kind is Tensor else CPU
     for name, (shape, dtype, *flags) in zip(names or map(str, range(len(forms))), forms, strict=True):
         dtype = dtype if kind is Tensor else _TORCH_DTYPES.get(dtype)
-        if type(name) is not str or dtype not in FLOAT_DTYPES or flags not in ([], [True, torch.strided]):
+        if type(name) is not str or dtype not in FLOAT_DTYPES or flags not in ([], [device, torch.strided]):
             return None
         leaves.append(Leaf(name, tuple(shape), dtype, math.prod(shape)))
-    return Layout(tuple(leaves), CPU, kind is not Tensor, stacked=False, listed=names is None)
+    return Layout(tuple(leaves), device, kind is not Tensor, stacked=False, listed=names is None)
