@@ -2,7 +2,6 @@
 
     y = label_flip(y, classes=10)
     x, y = backdoor(x, y, target=0, trigger=torch.ones(3, 3))
-    row = gradient(model, loss, x, y)            # a mapping name -> tensor: a row, for `own` of model_replacement
 
 For a distributed backdoor (DBA), give each attacker a part of the trigger.
 """
@@ -11,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-import torch
 from torch import Tensor
 
 from byzflow.errors import DataError
@@ -52,18 +50,3 @@ def backdoor(
         x[:count] = trigger(x[:count].clone())
     y[:count] = target
     return x, y
-
-
-def gradient(
-    model: torch.nn.Module, loss: Callable[[Tensor, Tensor], Tensor], x: Tensor, y: Tensor
-) -> dict[str, Tensor]:
-    """Return the gradient of loss(model(x), y) for each trainable parameter, by name.
-
-    The model does not change: neither its gradients, nor its mode, nor the running statistics of batch norms.
-    """
-    parameters = {name: p.detach().clone().requires_grad_() for name, p in model.named_parameters() if p.requires_grad}
-    buffers = {name: buffer.detach().clone() for name, buffer in model.named_buffers()}
-    with torch.enable_grad():
-        value = loss(torch.func.functional_call(model, (parameters, buffers), (x,)), y)
-        gradients = torch.autograd.grad(value, list(parameters.values()), materialize_grads=True)
-    return dict(zip(parameters, gradients, strict=True))

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from byzflow.actors import ActorPoolConfig, SubTask
 from byzflow.errors import FederationError, GraphError, SpecError
 from byzflow.graph import make_single_operator_graph
-from byzflow_attacks.poisoned_data import gradient, label_flip
+from byzflow_attacks.poisoned_data import label_flip
 from byzflow_compat.byzpy.applications import ByzantineNodeApplication, HonestNodeApplication, NodeApplication
 from byzflow_compat.byzpy.custom import Attack
 from byzflow_compat.byzpy.nodes import DistributedByzantineNode, DistributedHonestNode
@@ -104,6 +104,12 @@ def test_the_names_of_honest_and_byzantine_nodes() -> None:
         asyncio.run(app.shutdown())
 
 
+def compute_gradient(model: nn.Module, x: Tensor, y: Tensor) -> Tensor:
+    with torch.enable_grad():
+        gradients = torch.autograd.grad(nn.functional.cross_entropy(model(x), y), list(model.parameters()))
+    return torch.cat([gradient.flatten() for gradient in gradients])
+
+
 class LinearHonestNode(DistributedHonestNode):
     def __init__(self, seed: int = 0, **settings: Any) -> None:
         super().__init__(**settings)
@@ -116,8 +122,7 @@ class LinearHonestNode(DistributedHonestNode):
         return torch.randn(8, 3, generator=self.generator) + y[:, None], y
 
     def local_honest_gradient(self, *, x: Tensor, y: Tensor) -> Tensor:
-        grads = gradient(self.model, nn.functional.cross_entropy, x, y)
-        return torch.cat([grad.flatten() for grad in grads.values()])
+        return compute_gradient(self.model, x, y)
 
     def apply_server_gradient(self, gradient: Tensor) -> None:
         self.set_parameters(self.get_parameters() - 0.5 * gradient)
@@ -127,8 +132,7 @@ class LabelFlipAttack(Attack):
     uses_model_batch = True
 
     def apply(self, *, model: Any = None, x: Any = None, y: Any = None, **others: Any) -> Any:
-        grads = gradient(model, nn.functional.cross_entropy, x, label_flip(y, 2))
-        return torch.cat([grad.flatten() for grad in grads.values()])
+        return compute_gradient(model, x, label_flip(y, 2))
 
 
 class LinearByzantineNode(DistributedByzantineNode):

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import byzflow
-from byzflow_attacks.poisoned_data import backdoor, gradient, label_flip
+from byzflow_attacks.poisoned_data import backdoor, label_flip
 
 
 def test_label_flip() -> None:
@@ -38,28 +38,10 @@ def test_backdoor() -> None:
     assert torch.equal(labels, y)
 
 
-def test_a_gradient_on_flipped_labels_leaves_the_model_alone() -> None:
-    torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Dropout(0.5), nn.Linear(8, 3))
-    model.train()
-    model[0].bias.requires_grad_(False)
-    x, y = torch.randn(16, 6), torch.randint(3, (16,))
-    nn.functional.cross_entropy(model(x), y).backward()
-    before = {name: value.clone() for name, value in model.state_dict().items()}
-    grads = {name: p.grad.clone() for name, p in model.named_parameters() if p.grad is not None}
-    for training in (True, False):
-        model.train(training)
-        with torch.no_grad():  # a training loop may have switched it off
-            row = gradient(model, nn.functional.cross_entropy, x, label_flip(y, 3))
-        assert all(m.training == training for m in model.modules())
-    assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
-    assert all(torch.equal(p.grad, grads[name]) for name, p in model.named_parameters() if p.grad is not None)
-    assert row.keys() == grads.keys()
-    model.zero_grad()
-    nn.functional.cross_entropy(model(x), label_flip(y, 3)).backward()
-    for name, p in model.named_parameters():
-        if p.requires_grad:
-            assert torch.allclose(row[name], p.grad)  # type: ignore[arg-type]
+def compute_gradient(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> dict[str, torch.Tensor]:
+    parameters = dict(model.named_parameters())
+    gradients = torch.autograd.grad(nn.functional.cross_entropy(model(x), y), list(parameters.values()))
+    return dict(zip(parameters, gradients, strict=True))
 
 
 @pytest.mark.medium
@@ -74,8 +56,8 @@ def test_flipped_labels_still_attack_an_average() -> None:
         learner = nn.Linear(6, 2)
         for _ in range(60):
             learner.load_state_dict(weights)
-            rows = [gradient(learner, nn.functional.cross_entropy, x, y) for _ in range(2)]
-            own = [gradient(learner, nn.functional.cross_entropy, x, labels)]
+            rows = [compute_gradient(learner, x, y) for _ in range(2)]
+            own = [compute_gradient(learner, x, labels)]
             rows += byzflow.attack("model_replacement(scale=3)", rows, f=1, own=own)
             step = byzflow.aggregate("mean", rows)
             weights = {name: value - 0.5 * step[name] for name, value in weights.items()}

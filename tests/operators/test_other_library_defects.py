@@ -24,7 +24,6 @@ from byzflow.parameters import list_parameters
 from byzflow.registry.plugins import Entry
 from byzflow.rows import Rows
 from byzflow.testing import DTYPES, call_with_sample_extras, make_sample_extras, shape_rows
-from byzflow_attacks.poisoned_data import gradient, label_flip
 from tests.operators.installed_operators import make_operator, parametrize_operators_by_tier
 from tests.tiers import weekly_case
 
@@ -698,22 +697,6 @@ def test_noise_with_a_seed_differs_between_rounds_and_repeats_between_runs() -> 
     rows = runs[0].view(-1, 30)
     assert len({tuple(row.tolist()) for row in rows}) == 6, "every attacker in every round has its own"
     assert not torch.equal(byzflow.attack("gaussian(seed=5)", honest, f=2), runs[0][0])
-
-
-def test_gradients_on_flipped_labels_leave_the_model_alone_and_point_elsewhere() -> None:
-    model = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.BatchNorm1d(3), torch.nn.Dropout(0.5)).eval()
-    loss, x, y = torch.nn.CrossEntropyLoss(), draw_normal(8, 4).float(), torch.arange(8) % 3
-    loss(model(x), y).backward()
-    before = {name: value.clone() for name, value in model.state_dict().items()}
-    gradients = [p.grad.clone() for p in model.parameters() if p.grad is not None]
-    for training in (False, True):
-        model.train(training)
-        honest, flipped = gradient(model, loss, x, y), gradient(model, loss, x, label_flip(y, classes=3))
-        assert all(module.training == training for module in model.modules())
-        assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
-        assert all(map(torch.equal, gradients, (p.grad for p in model.parameters())))
-        assert not torch.allclose(honest["0.weight"], flipped["0.weight"])
-    assert y.tolist() == [0, 1, 2, 0, 1, 2, 0, 1]
 
 
 @pytest.mark.parametrize("direction", ["std", "unit", "sign"])
