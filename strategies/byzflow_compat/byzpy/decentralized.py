@@ -355,7 +355,7 @@ class DecentralizedCluster:
         graph = topology(self._graph, list(self.nodes))
         if not isinstance(graph, Topology):
             raise FederationError("a cluster has no rounds, so its graph cannot vary: use a fixed graph")
-        self.network = LocalNetwork(graph if {*graph.nodes} == {*self.nodes} else graph.renamed([*self.nodes]))
+        self.network = LocalNetwork(graph)
         self._share_network()
         try:
             async with task_group() as group:

@@ -247,4 +247,4 @@ def _make_fixed_topology(source: Source, nodes: Sequence[NodeId]) -> Topology:
     graph = topology(source, nodes)
     if not isinstance(graph, Topology):
         raise FederationError("nodes with their own programs have no rounds, so their graph cannot vary")
-    return graph if {*graph.nodes} == {*nodes} else graph.renamed(nodes)
+    return graph
