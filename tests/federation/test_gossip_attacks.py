@@ -134,8 +134,6 @@ def test_misconduct_that_has_no_effect_is_an_error() -> None:
     for misconduct, graph, rounds, message in [
         ("flod", "full", Rounds(), "did you mean flood"),
         ("delay", "full", Rounds(), "set a deadline"),
-        ("lie_degree", "full", Rounds(), r"mixing weights.*graph"),
-        ("sampler_flood", "full", Rounds(), "from the shared seed"),
         ("equivocate", "star", Rounds(), "a star has one"),
         ("flood", "full", Rounds(lockstep=True), "has no messages"),
     ]:

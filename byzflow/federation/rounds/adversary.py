@@ -363,19 +363,11 @@ MISCONDUCT: dict[str, Callable[[AttackVectors, int], Messages]] = {
     attack.__name__: attack for attack in (equivocate, selective_silence, replay, flood, delay)
 }
 
-INAPPLICABLE_MISCONDUCT = {
-    "lie_degree": "all nodes read the mixing weights from the shared graph",
-    "sampler_flood": "all nodes draw the graph of each round from the shared seed",
-}
-"""Attacks on other protocols, and why they do not exist here."""
-
 
 def check_misconduct(name: str, run: Run) -> None:
     """Raise FederationError for an unknown name, and for an attack that would have no effect in this run."""
     if not name:
         return
-    if name in INAPPLICABLE_MISCONDUCT:
-        raise FederationError(f"misconduct {name} has nothing to attack: {INAPPLICABLE_MISCONDUCT[name]}")
     if name not in MISCONDUCT:
         raise FederationError(f"no attack {name!r} on the protocol; {suggest_names(name, MISCONDUCT)}")
     if run.rounds.lockstep:
