@@ -11,7 +11,6 @@ with the expected and the actual result.
 
 from __future__ import annotations
 
-import inspect
 import math
 import sys
 from collections.abc import Callable, Iterable
@@ -212,18 +211,10 @@ def _check_declarations(operator: Operator) -> None:
             assert "server_loss" in stage.accepts, f"{stage} needs_server_loss: add the keyword argument server_loss"
         if stage.needs_server_update:
             assert "server" in stage.accepts, f'{stage} needs_server_update: also declare vectors = ("server",)'
-        if _overrides_explain_exclusion(stage):
+        if type(stage).explain_exclusion is not Operator.explain_exclusion:
             assert get_sender_state(stage), f"{stage}: explain_exclusion is never called without a sender_state"
         if isinstance(stage, Mixing) and vars(type(stage)).get("stackable"):
             assert not get_declared_state(type(stage)), f"{stage} has a state, so it cannot be stackable"
-
-
-def _overrides_explain_exclusion(stage: Operator) -> bool:
-    """Return whether a stage implements this method. A plugin may have a member of that name for another purpose."""
-    method = getattr(type(stage), "explain_exclusion", None)
-    if method is Operator.explain_exclusion or not inspect.isfunction(method):
-        return False
-    return "state" in inspect.signature(method).parameters
 
 
 def _check_sender_state(operator: Operator) -> None:

@@ -182,9 +182,6 @@ class MeanWithLaterMemberNames(Mixing):
     def weights(self, gram: Gram, *, server: Tensor | None = None) -> Tensor:
         return gram.mean_of(range(gram.n))
 
-    def explain_exclusion(self, index: int) -> str:
-        return f"row {index} is far"
-
 
 def test_the_contract_finds_an_explanation_without_a_state() -> None:
     class ExplanationWithoutState(MeanWithLaterMemberNames):
