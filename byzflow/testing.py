@@ -123,8 +123,7 @@ def call_with_sample_extras(operator: Operator, rows: Any, template: Tensor, **o
 
 def _check_docstring_and_spec(operator: Operator) -> None:
     assert operator.__doc__, f"{operator}: the class needs a docstring; its first sentence is printed in tables"
-    stages = getattr(operator, "stages", (operator,))
-    parsed = parse(str(operator), registry=installed().including(type(stage) for stage in stages))
+    parsed = parse(str(operator), registry=installed().including(type(stage) for stage in operator.parts))
     assert parsed == operator, f"the spec {operator} reads back as {parsed}"
 
 
@@ -454,8 +453,7 @@ CHECKS: tuple[Callable[[Operator], None], ...] = (
 
 
 def _returns_rows(operator: Operator) -> bool:
-    last = getattr(operator, "stages", (operator,))[-1]
-    return isinstance(last, PreAggregator | Attack)
+    return isinstance(operator.parts[-1], PreAggregator | Attack)
 
 
 def _uses_only_own_rows(operator: Operator) -> bool:
