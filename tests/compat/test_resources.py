@@ -85,6 +85,5 @@ def test_without_a_gpu_nodes_run_on_cpus_with_a_warning():
 def test_a_plan_as_data():
     allocation = plan(3, 4, 1, strategy="SPREAD")
     assert json.loads(json.dumps(allocation.as_dict()))["strategy"] == "SPREAD"
-    ray = allocation.for_ray()
-    assert ray[0] == {"CPU": 0.4}
-    assert ray[1:] == [{"CPU": 1.2, "GPU": 0.3333}] * 3
+    assert allocation.broker == 0.4
+    assert [(bundle.cpus, bundle.gpus) for bundle in allocation.bundles] == [(1.2, 0.3333)] * 3

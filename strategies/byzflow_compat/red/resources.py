@@ -36,11 +36,6 @@ class Resources:
     def as_dict(self) -> dict[str, Any]:
         return asdict(self)
 
-    def for_ray(self) -> list[dict[str, float]]:
-        """Return the bundles of a Ray placement group: the broker's first, then one per node."""
-        nodes = [{"CPU": bundle.cpus} | ({"GPU": bundle.gpus} if bundle.gpus else {}) for bundle in self.bundles]
-        return [{"CPU": self.broker}, *nodes]
-
 
 def plan(
     num_nodes: int,
