@@ -94,12 +94,6 @@ class ServerModel:
         check_finite(new)
         return {"vector": new} if velocity is None else {"vector": new, "velocity": velocity}
 
-    def apply_server_gradient(self, gradient: Tensor) -> None:
-        self.load_state(self.compute_state_after_step(gradient))
-
-    def apply_server_update(self, update: Tensor) -> None:
-        self.load_state(self.compute_state_after_step(-update))
-
     def digest(self) -> str:
         return self.model.digest()
 
