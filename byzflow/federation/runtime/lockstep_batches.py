@@ -107,11 +107,11 @@ async def compute_attacks(contexts: Sequence[SteppedContext], type: str, t: int)
         node = context.participant.node
         audiences: Audiences = ()
         if node.__class__ is AttackNode and node.learner is None and context.participant.knowledge == "omniscient":
-            audiences = await context.attacker.group_receivers(context.partners, t)
+            audiences = await context.audiences(context.partners, t)
         for _, audience in audiences:
             if (node.attack, audience) not in computed:
                 computed[node.attack, audience] = None
-                honest, extra = await context.attacker.observe_honest_vectors(audience, type, t)
+                honest, extra = await context.known(audience, type, t)
                 stacks[node.attack, len(audience.attackers), len(honest)].append((audience, honest, extra))
         node_audiences.append(audiences)
     for (attack, f, n), group in stacks.items():

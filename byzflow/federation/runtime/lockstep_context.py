@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from byzflow.engine.stack import Vectors
 from byzflow.errors import QuorumLost
-from byzflow.federation.rounds.adversary import DERIVED_FROM, Attacker
+from byzflow.federation.rounds.adversary import DERIVED_FROM
 from byzflow.federation.rounds.node_context import NodeContext
 from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.topology.topology import Topology
@@ -118,10 +118,6 @@ class SteppedContext(NodeContext):
 
     def __await__(self) -> Generator[Any, Any, Any]:
         return (yield self)
-
-    @property
-    def attacker(self) -> Attacker:
-        return self._attacker
 
     def get_round_start(self, t: int) -> Any:
         """Return the model with which the node began round t; None if it did not train in that round."""
