@@ -68,11 +68,6 @@ class _MemoryLimit:
     """The limit of one GPU: the lowest of the program's own, and the shares of the running workers."""
 
     def __init__(self, device: torch.device) -> None:
-        if not hasattr(torch.cuda, "get_per_process_memory_fraction"):
-            raise ActorError(
-                f"share needs torch >= 2.6 to restore your memory limit, got {torch.__version__}: remove share, and "
-                "call torch.cuda.set_per_process_memory_fraction"
-            )
         self._device = device
         self._shares: dict[CudaBackend, float] = {}
         self._own_limit = 1.0

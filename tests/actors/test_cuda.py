@@ -137,7 +137,7 @@ def limits(monkeypatch):
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch.cuda, "Stream", lambda device: None)
     monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", lambda share, device: limits.append(share))
-    monkeypatch.setattr(torch.cuda, "get_per_process_memory_fraction", lambda device: limits[-1], raising=False)
+    monkeypatch.setattr(torch.cuda, "get_per_process_memory_fraction", lambda device: limits[-1])
     return limits
 
 
@@ -161,10 +161,3 @@ def test_a_limit_that_the_program_sets_beside_a_worker_stays(limits):
 
     asyncio.run(main())
     assert limits[-1] == 0.875
-
-
-def test_a_share_is_refused_if_torch_cannot_read_the_limit(limits, monkeypatch):
-    monkeypatch.delattr(torch.cuda, "get_per_process_memory_fraction")
-    with pytest.raises(ActorError, match=r"share needs torch >= 2\.6"):
-        asyncio.run(resolve("cuda:0", share=0.25).start("w"))
-    assert limits == [0.5]
