@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from pathlib import Path
 
 import pytest
@@ -108,16 +107,6 @@ def test_a_model_that_cannot_be_saved_ends_the_run_before_its_first_round(tmp_pa
     ):
         with pytest.raises(ByzflowError, match=message):
             Checkpoint(model=tmp_path / wrong)
-
-
-@pytest.mark.parametrize("argument", ["model", "folder"])
-def test_a_run_without_safetensors_ends_before_it_trains(
-    argument: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setitem(sys.modules, "safetensors", None)
-    settings = {argument: tmp_path / "saved.safetensors"}
-    with pytest.raises(ByzflowError, match="pip install safetensors"):
-        Federation([make_learner(id) for id in range(3)], "star", "median", checkpoint=Checkpoint(**settings)).train(1)
 
 
 def test_the_server_of_processes_writes_the_model_and_workers_write_none(tmp_path: Path) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -26,13 +25,6 @@ def check_model_path(path: str | Path) -> None:
         raise FederationError(f"the model's file {path} must end in {SUFFIX}")
     if path.is_dir() or not can_create_file(path):
         raise FederationError(f"the model cannot be written to {path}: use a file in a folder that you may write to")
-    require_safetensors(path)
-
-
-def require_safetensors(path: Path) -> None:
-    """Raise FederationError if the package that writes this file is absent, so that a run ends before it trains."""
-    if find_spec("safetensors") is None:
-        raise FederationError(f"{path} needs safetensors: pip install safetensors")
 
 
 def can_create_file(path: Path) -> bool:
