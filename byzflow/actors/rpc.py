@@ -47,15 +47,14 @@ class Rpc:
 
     _cancelled_number: int | None = None  # a direct call may be dispatched after its cancellation
 
-    def __init__(self, link: Link, handle: RequestHandler, *, limit: int | None = None) -> None:
-        """`async with handle(kind, arguments)` answers a request of the other end. At most `limit` of them run at once.
+    def __init__(self, link: Link, handle: RequestHandler) -> None:
+        """`async with handle(kind, arguments)` answers a request of the other end.
 
-        Further requests are rejected. Nothing more is read until the rejection was sent. By default, only an untrusted
-        end has a limit.
+        An untrusted end may have `MAX_OPEN_REQUESTS`. A further one is rejected, and nothing is read until it was told.
         """
         self.link = link
         self._handle = handle
-        self._limit = limit or (math.inf if link.trusted else MAX_OPEN_REQUESTS)
+        self._limit = math.inf if link.trusted else MAX_OPEN_REQUESTS
         self._request_ids = count(1)
         self._pending_answers: dict[int, asyncio.Future[Any]] = {}
         self._handler_tasks: dict[int, asyncio.Task[None]] = {}

@@ -91,7 +91,10 @@ def test_waiting_requests_raise_when_the_link_ends() -> None:
     asyncio.run(main())
 
 
-def test_a_flood_of_requests_is_refused_not_kept() -> None:
+def test_a_flood_of_requests_is_refused_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("byzflow.actors.rpc.MAX_OPEN_REQUESTS", 3)
+    monkeypatch.setattr(MemoryLink, "trusted", False)
+
     async def main() -> None:
         owner_link, worker_link = MemoryLink.pair(1000)
         gate = asyncio.Event()
@@ -101,7 +104,7 @@ def test_a_flood_of_requests_is_refused_not_kept() -> None:
             await gate.wait()
             yield
 
-        server = Rpc(worker_link, handle_after_gate, limit=3)
+        server = Rpc(worker_link, handle_after_gate)
         running = asyncio.create_task(server.run())
         client = Rpc(owner_link, handle_after_gate)
         reading = asyncio.create_task(client.run())
