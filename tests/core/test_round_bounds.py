@@ -148,10 +148,10 @@ def test_a_peer_does_not_mix_without_its_own_model():
 
 @pytest.mark.parametrize(
     "change",
-    [{"sample": 0}, {"sample": 6}, {"byzantine": -1}, {"byzantine": 6}, {"draws": 0}, {"risk": 0}, {"risk": 1}],
+    [{"sample": 0}, {"sample": 6}, {"byzantine": -1}, {"byzantine": 6}, {"draws": 0}],
 )
 def test_the_f_of_a_sample_needs_a_possible_draw(change):
-    arguments = {"n": 5, "byzantine": 5, "sample": 5, "draws": 1, "risk": 0.5}
+    arguments = {"n": 5, "byzantine": 5, "sample": 5, "draws": 1}
     assert compute_sample_f(**arguments) == 5
     with pytest.raises(SpecError, match="f of a sample"):
         compute_sample_f(**arguments | change)
