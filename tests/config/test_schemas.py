@@ -17,7 +17,7 @@ from byzflow.config.config import Config
 from byzflow.config.schemas import Schema, Schemas
 from byzflow.errors import PluginError, UnknownOperator
 from byzflow.federation.federation import Federation
-from byzflow.registry.plugins import load_registry
+from byzflow.registry.plugins import load_own_registry, load_registry
 from tests.config.schema_configs import make_schema_config
 
 
@@ -118,7 +118,7 @@ def test_red_s_schemas_come_from_the_plugin_and_keep_their_default_topologies() 
 
 
 def test_red_s_names_are_taken_before_the_first_search() -> None:
-    registry = Schemas(lambda: pytest.fail("other plugins were loaded"), schemas._load_bundled_schemas)
+    registry = Schemas(lambda: pytest.fail("other plugins were loaded"), lambda: load_own_registry().schemas)
     with pytest.raises(PluginError, match="by 'ring'"):
         registry.register("RingFederatedLearning", lambda config: None)
 
