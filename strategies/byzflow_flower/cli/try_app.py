@@ -30,6 +30,7 @@ from flwr.serverapp.strategy import Result
 
 from byzflow.actors.pool import ActorPoolConfig
 from byzflow.aggregation.participation import count_required_participants, resolve_aggregator
+from byzflow.config.config import flatten_keys
 from byzflow.errors import ByzflowError, SpecError, format_error, suggest_names
 from byzflow.learning.attacks.job_attack import check_app_can_poison
 from byzflow.registry.plugins import AUTO
@@ -82,7 +83,7 @@ def load_app(folder: Path, run_config: str = "") -> App:
     except KeyError, TypeError:
         reason = "its pyproject.toml has no [tool.flwr.app.components]"
         raise ByzflowError(f"{folder} holds no Flower app: {reason}; {CREATE_APP}") from None
-    config = dict(_flatten_config(app_table.get("config", {})))
+    config = dict(flatten_keys(app_table.get("config", {})))
     for name, value in _parse_run_config(run_config).items():
         if name not in config:
             raise SpecError(f"the app has no setting {name!r}; {suggest_names(name, config)}")
@@ -342,24 +343,14 @@ def _import_component(path: str) -> Any:
     return getattr(import_module(module), name)
 
 
-def _flatten_config(config: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for name, value in config.items():
-        if isinstance(value, Mapping):
-            yield from _flatten_config(value, f"{prefix}{name}.")
-        else:
-            yield f"{prefix}{name}", value
-
-
 def _parse_run_config(run_config: str) -> dict[str, Any]:
     """Return the settings of a text or a TOML file, as `flwr run` reads them."""
     try:
         if run_config.endswith(".toml"):
-            return dict(_flatten_config(tomllib.loads(Path(run_config).read_text(encoding="utf-8"))))
+            return dict(flatten_keys(tomllib.loads(Path(run_config).read_text(encoding="utf-8"))))
         if SETTING_PATTERN.sub("", run_config).strip():
             raise ValueError
-        return dict(
-            _flatten_config(tomllib.loads("\n".join(match[0] for match in SETTING_PATTERN.finditer(run_config))))
-        )
+        return dict(flatten_keys(tomllib.loads("\n".join(match[0] for match in SETTING_PATTERN.finditer(run_config)))))
     except OSError, ValueError:
         expected = "\"key=value key='text'\" or a TOML file"
         raise SpecError(f"--run-config must be {expected}, got {run_config[:100]!r}") from None
