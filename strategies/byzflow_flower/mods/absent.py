@@ -7,6 +7,7 @@ import time
 from flwr.app import Context, Message
 
 from byzflow.errors import SpecError
+from byzflow_flower.mods.broken import make_reply_mod
 from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training_result
 
 SILENCE_S = 3660.0  # a minute more than Flower waits for replies by default
@@ -19,14 +20,7 @@ def slow(seconds: float) -> Mod:
     """
     if not 0 <= seconds < float("inf"):
         raise SpecError(f"seconds must be a number >= 0, got {seconds}")
-
-    def delay_reply(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        reply = call_next(message, context)
-        if is_training_result(reply):
-            time.sleep(seconds)
-        return reply
-
-    return delay_reply
+    return make_reply_mod(lambda reply: time.sleep(seconds))
 
 
 def silent(message: Message, context: Context, call_next: ClientAppCallable) -> Message:

@@ -26,7 +26,9 @@ def malformed(kind: str) -> Mod:
     return mod
 
 
-def _make_reply_mod(change: Callable[[Message], object]) -> Mod:
+def make_reply_mod(change: Callable[[Message], object]) -> Mod:
+    """Return a mod that trains honestly, and then calls `change` with the reply."""
+
     def break_reply(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         reply = call_next(message, context)
         if is_training_result(reply):
@@ -41,7 +43,7 @@ def _make_record_mod(change: Callable[[ArrayRecord], Mapping[str, Array]]) -> Mo
         name, record = get_only_record(reply, ArrayRecord)
         reply.content[name] = ArrayRecord(dict(change(record)))
 
-    return _make_reply_mod(replace_record)
+    return make_reply_mod(replace_record)
 
 
 def _make_values_mod(change: Callable[[NDArray[Any]], NDArray[Any]]) -> Mod:
@@ -56,7 +58,7 @@ def _make_bytes_mod(change: Callable[[Array], bytes]) -> Mod:
 
 
 def _make_examples_mod(claim: float) -> Mod:
-    return _make_reply_mod(lambda reply: get_only_record(reply, MetricRecord)[1].update({"num-examples": claim}))
+    return make_reply_mod(lambda reply: get_only_record(reply, MetricRecord)[1].update({"num-examples": claim}))
 
 
 def _rename_first_array(record: ArrayRecord) -> dict[str, Array]:
@@ -81,10 +83,10 @@ MALFORMED: Mapping[str, Mod] = {
     "all_nan": _make_values_mod(lambda values: values * np.nan if values.dtype.kind == "f" else values),
     "truncated": _make_bytes_mod(lambda array: array.data[:-1]),
     "objects": _make_bytes_mod(_encode_as_objects),
-    "no_metrics": _make_reply_mod(lambda reply: reply.content.pop(get_only_record(reply, MetricRecord)[0])),
-    "extra_arrays": _make_reply_mod(lambda reply: reply.content.update({"extra": ArrayRecord({})})),
+    "no_metrics": make_reply_mod(lambda reply: reply.content.pop(get_only_record(reply, MetricRecord)[0])),
+    "extra_arrays": make_reply_mod(lambda reply: reply.content.update({"extra": ArrayRecord({})})),
     # `Robust` ignores this metric, and keeps the update.
-    "extra_metric": _make_reply_mod(lambda reply: get_only_record(reply, MetricRecord)[1].update({"extra": 1.0})),
+    "extra_metric": make_reply_mod(lambda reply: get_only_record(reply, MetricRecord)[1].update({"extra": 1.0})),
     "negative_examples": _make_examples_mod(-1),
     "nan_examples": _make_examples_mod(float("nan")),
 }
