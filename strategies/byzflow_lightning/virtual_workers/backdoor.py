@@ -33,21 +33,13 @@ class Trigger:
 
     def __init__(self, attack: Attack) -> None:
         self._attack = attack
-        self._max_value = -math.inf
+        self.max_value = -math.inf
         self._step = self._turn = 0
         self._key = register_callback(self)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         restore_state(self, state)
         self._key = register_callback(self, self._key)
-
-    @property
-    def max_value(self) -> float:
-        return self._max_value
-
-    @max_value.setter
-    def max_value(self, value: float) -> None:
-        self._max_value = value
 
     def follow_checkpoint(self, trainer: Any, key: str, decode: Callable[[Any], Any] = dict) -> None:
         """Take the value from a callback's state, which Lightning loads only in `fit`. Unwrap the strategy later.
@@ -56,13 +48,13 @@ class Trigger:
         """
 
         def add_value(get_results: Method, *args: Any) -> Any:
-            value = SpawnedCall(self._key, setattr, "max_value", self._max_value)
+            value = SpawnedCall(self._key, setattr, "max_value", self.max_value)
             return get_results(*args) | {"byzflow_trigger": value}
 
         def load_checkpoint(load: Method, *args: Any, **kwargs: Any) -> Any:
             checkpoint = load(*args, **kwargs)
             if state := checkpoint.get("callbacks", {}).get(key):
-                self._max_value = decode(state).get("trigger", self._max_value)
+                self.max_value = decode(state).get("trigger", self.max_value)
             return checkpoint
 
         wrap_method(trainer.strategy, "load_checkpoint", load_checkpoint)
@@ -80,11 +72,11 @@ class Trigger:
             problem = "backdoor needs batches (x, y) of two tensors"
             raise SpecError(f"{problem}: for others, pass poison=, a function of the batch")
         x, y = batch
-        self._max_value = max(self._max_value, float(x.max()))
+        self.max_value = max(self.max_value, float(x.max()))
         if not isinstance(self._attack, PoisoningAttack):
-            return self._attack.poisoned(x, y, self._max_value)
+            return self._attack.poisoned(x, y, self.max_value)
         turn, self._turn = self._turn, self._turn + 1
-        return self._attack.poison_batch(x, y, self._max_value, turn) if self._attack.is_active(self._step) else (x, y)
+        return self._attack.poison_batch(x, y, self.max_value, turn) if self._attack.is_active(self._step) else (x, y)
 
     @torch.no_grad()
     def log_attack_success(self, module: Any, batch: Any, sync_dist: bool = False) -> None:
@@ -95,7 +87,7 @@ class Trigger:
         if not _is_pair(batch):
             self._warn_once(module, NO_MEASURE)
             return
-        value = float(batch[0].max()) if self._max_value == -math.inf else self._max_value
+        value = float(batch[0].max()) if self.max_value == -math.inf else self.max_value
         x, targets = self._attack.aim(batch[0], batch[1], value)
         scores = None
         with suppress(NotImplementedError, TypeError):  # the module has no `forward`, or one with other arguments
@@ -103,7 +95,7 @@ class Trigger:
         if not isinstance(scores, Tensor) or scores.ndim < 2 or scores.shape[1] < 2:
             self._warn_once(module, NO_MEASURE)
             return
-        if self._max_value == -math.inf and module.trainer.state.fn != "fit":
+        if self.max_value == -math.inf and module.trainer.state.fn != "fit":
             self._warn_once(module, UNKNOWN_VALUE)
         if len(x):
             success = (scores.argmax(1) == targets).float().mean()
