@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
+from byzflow.aggregation.state import hash_tensors
 from byzflow.errors import DataError, ModelError, NonFiniteRows, SpecError
 from byzflow.federation.nodes import LearnerNode
 from byzflow.learning.datasets import load
@@ -148,7 +149,7 @@ def test_equal_seeds_give_equal_bits_and_leave_global_random_numbers_alone(make:
         learner.apply(learner.half_step())
     assert torch.equal(torch.get_rng_state(), state)
     assert have_equal_state(first, second)
-    assert first.model.digest(whole=True) == second.model.digest(whole=True)
+    assert hash_tensors(first.module.state_dict()) == hash_tensors(second.module.state_dict())
     assert not have_equal_state(first, other)
 
 
@@ -368,10 +369,10 @@ def test_a_poisoned_node_trains_on_the_attacked_batch() -> None:
 def test_loss_at_another_vector_leaves_the_model_unchanged() -> None:
     learner = Learner(DropoutNet(), DATA, batch_size=16)
     x, y = learner.batch()
-    before = learner.model.digest(whole=True)
+    before = hash_tensors(learner.module.state_dict())
     learner.module.train()
     assert learner.loss(x, y, at=torch.zeros(len(learner.model))) == pytest.approx(1.0986, abs=1e-4)
-    assert learner.model.digest(whole=True) == before
+    assert hash_tensors(learner.module.state_dict()) == before
     assert learner.module.training
 
 
@@ -402,13 +403,13 @@ def test_evaluation_without_labels_or_samples() -> None:
 def test_states_that_do_not_fit_change_nothing(change: dict[str, Any], message: str) -> None:
     learner = Learner(DropoutNet(), DATA, batch_size=16)
     learner.train(2)
-    before = learner.model.digest(whole=True)
+    before = hash_tensors(learner.module.state_dict())
     state = {
         key: value for key, value in {**Learner(DropoutNet(), DATA).state(), **change}.items() if value is not None
     }
     with pytest.raises(ModelError, match=message):
         learner.load_state(state)
-    assert learner.model.digest(whole=True) == before
+    assert hash_tensors(learner.module.state_dict()) == before
 
 
 @pytest.mark.parametrize("kind", ["tensors", "loader"])

@@ -154,7 +154,6 @@ def test_digests_tell_models_apart() -> None:
     assert first.digest() == second.digest()
     first.module[1].running_mean.add_(1)
     assert first.digest() == second.digest()  # buffers stay local
-    assert first.digest(whole=True) != second.digest(whole=True)
     changed = second.get().clone()
     changed[20] = changed[20].nextafter(torch.tensor(9.0))
     second.set(changed)
