@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any
@@ -100,6 +100,24 @@ async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
             raise error
         finally:
             error.__context__ = context  # raising has replaced it by the group
+
+
+async def map_concurrently[Item, Result](
+    work: Callable[[Item], Awaitable[Result]], items: Iterable[Item], limit: int
+) -> list[Result]:
+    """Return the results in order, from `limit` tasks of a `task_group`. An item is drawn only when a task is free."""
+    results: dict[int, Result] = {}
+    pending = enumerate(items)
+
+    async def work_on_pending() -> None:
+        for index, item in pending:  # all tasks share one iterator, so each item is drawn once
+            results[index] = await work(item)
+            del item  # before the next one is made
+
+    async with task_group() as group:
+        for _ in range(limit):
+            group.create_task(work_on_pending())
+    return [results[index] for index in range(len(results))]
 
 
 def is_current_task_cancelled() -> bool:

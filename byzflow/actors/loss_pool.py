@@ -15,7 +15,7 @@ import torch
 
 from byzflow.actors.allowlist import EXCLUSIVE
 from byzflow.actors.backend import Backend
-from byzflow.actors.calls import task_group
+from byzflow.actors.calls import map_concurrently
 from byzflow.actors.host import Host, here
 from byzflow.actors.pool import ActorPool
 from byzflow.actors.round_pool import RoundPool
@@ -86,19 +86,12 @@ class LossPool(RoundPool):
     async def _compute_losses(
         self, models: Iterable[Any], on_result: Callable[[Any], None], states: bytes
     ) -> list[Any]:
-        results: dict[int, Any] = {}
-        pending = enumerate(models)
+        async def compute_and_report(model: Any) -> Any:
+            result = await self._compute_loss(model, states)
+            on_result(result)
+            return result
 
-        async def compute_pending() -> None:
-            for index, model in pending:
-                results[index] = await self._compute_loss(model, states)
-                del model  # before the next one is made
-                on_result(results[index])
-
-        async with task_group() as group:
-            for _ in range(self._pool.size if self._may_overlap else 1):
-                group.create_task(compute_pending())
-        return [results[index] for index in range(len(results))]
+        return await map_concurrently(compute_and_report, models, self._pool.size if self._may_overlap else 1)
 
     async def _compute_loss(self, model: Any, states: bytes) -> Any:
         make_task = partial(SubTask, name="server_loss", max_retries=self._pool.size)  # all may have died unnoticed

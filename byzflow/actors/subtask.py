@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from byzflow.actors.calls import task_group
+from byzflow.actors.calls import map_concurrently
 from byzflow.errors import GraphError
 
 
@@ -62,14 +62,4 @@ async def run_subtasks(pool: Pool, subtasks: Iterable[SubTask], limit: int | Non
     limit = SUBTASKS_PER_WORKER * max(1, pool.size) if limit is None else limit
     if limit < 1:
         raise GraphError(f"subtasks need a limit >= 1 of how many are in flight, got {limit}")
-    results: dict[int, Any] = {}
-    pending = enumerate(subtasks)
-
-    async def run_pending() -> None:
-        for index, subtask in pending:  # all share one iterator, so each subtask is drawn once
-            results[index] = await pool.run_subtask(subtask)
-
-    async with task_group() as group:
-        for _ in range(limit):
-            group.create_task(run_pending())
-    return [results[index] for index in range(len(results))]
+    return await map_concurrently(pool.run_subtask, subtasks, limit)

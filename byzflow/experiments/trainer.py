@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from byzflow.actors.calls import await_shielded, task_group
+from byzflow.actors.calls import await_shielded, map_concurrently
 from byzflow.actors.cuda import MAX_JOBS_ON_GPU
 from byzflow.actors.data_folders import get_data_folders, is_inside, require_readable
 from byzflow.actors.pool import ActorPool, ActorPoolConfig
@@ -103,15 +103,7 @@ async def train_each[T](
     pool: Pool, runs: Sequence[T], train_run: Callable[[Pool, T], Coroutine[Any, Any, None]]
 ) -> None:
     """Call `train_run` for each run, as many at a time as the pool has workers."""
-    pending = iter(runs)  # one iterator for all workers: each run is drawn once
-
-    async def train_pending() -> None:
-        for run in pending:
-            await _await_with_grace(train_run(pool, run))
-
-    async with task_group() as group:
-        for _ in range(min(pool.size, len(runs))):
-            group.create_task(train_pending())
+    await map_concurrently(lambda run: _await_with_grace(train_run(pool, run)), runs, min(pool.size, len(runs)))
 
 
 async def _await_with_grace[T](work: Coroutine[Any, Any, T]) -> T:
