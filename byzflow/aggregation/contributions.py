@@ -94,8 +94,11 @@ class Sums:
 
     def describe_size(self, numbers: int, clients: int, files: int) -> str:
         mib = BYTES_PER_NUMBER * numbers * (max(clients, len(self.by_client)) + 1) / 2**20
-        on_disk = f", and {files * mib:,.1f} MiB in the {files} checkpoints that stay" if files else ""
-        return f"contributions take up to {mib:,.1f} MiB of memory{on_disk}"
+        text = f"contributions take up to {mib:,.1f} MiB of memory"
+        if files:
+            text += f", and {files * mib:,.1f} MiB in the {files} checkpoints that stay. "
+            text += f"Each round writes up to {mib:,.1f} MiB, however few clients it samples"
+        return text
 
     def identify(self, nodes: Collection[int], clients: Mapping[int, str], names: Mapping[int, str]) -> None:
         """Take the connected nodes, the client ids behind some, and their names. A sum follows its name to a new id."""
@@ -152,7 +155,7 @@ class Sums:
         labels = {
             "shapes": self.shapes,
             "clients": [*self.by_client],
-            "names": [*self.names.items()],
+            "names": [(client, name) for client, name in self.names.items() if client in self.by_client],
             "ties": self.ties,
         }
         sums = {str(place): total for place, total in enumerate(self.by_client.values())}

@@ -99,7 +99,7 @@ def save_state(path: str | Path, state: State) -> None:
     Raises CheckpointError for a value of another type, and NotWritten if the file cannot be written.
     """
     path = Path(path)
-    tree, tensors = encode_state(state)
+    tree, tensors = encode_state(state, copies_arrays=False)
     try:
         write_tensors(path, tensors, {"format": FORMAT, "tree": tree, "sha256": hash_tensors(tensors, tree)}, keep=True)
     except Exception as error:
@@ -107,10 +107,20 @@ def save_state(path: str | Path, state: State) -> None:
         raise NotWritten(f"no checkpoint was written to {path}: {error}{fallback}") from None
 
 
-def encode_state(state: State) -> tuple[str, dict[str, Tensor]]:
-    """Return a state as JSON, and the tensors that this text names. Raises CheckpointError as `save_state` does."""
-    tensors: dict[str, Tensor] = {}
+def encode_state(state: State, copies_arrays: bool = True) -> tuple[str, dict[str, Tensor]]:
+    """Return a state as JSON, and the tensors that this text names. Raises CheckpointError as `save_state` does.
+
+    Without `copies_arrays`, these share the memory of the state's NumPy arrays, which may take gigabytes.
+    """
+    tensors: dict[str, Any] = {}
     tree = json.dumps(_encode_tree(state, tensors, ()))
+    addresses: set[int] = set()
+    for name, array in tensors.items():
+        if isinstance(array, np.ndarray):
+            tensor = torch.from_numpy(array).contiguous()
+            is_repeated = tensor.data_ptr() in addresses  # safetensors refuses two names for one memory
+            addresses.add(tensor.data_ptr())
+            tensors[name] = tensor.clone() if copies_arrays or is_repeated else tensor
     return tree, tensors
 
 
@@ -275,13 +285,16 @@ def _encode_column(values: list[Any], tensors: dict[str, Tensor], keys: tuple[st
     return [_encode_tree(value, tensors, keys) for value in values]
 
 
-def _encode_array(array: Any, tensors: dict[str, Tensor], keys: tuple[str, ...], is_shared: bool = False) -> Any:
+def _encode_array(array: Any, tensors: dict[str, Any], keys: tuple[str, ...], is_shared: bool = False) -> Any:
     try:
         tensor = torch.as_tensor(array, device="cpu").detach()
     except TypeError as error:
         raise CheckpointError(f"{'/'.join(keys)}: {error}") from None
     name = str(len(tensors))
-    tensors[name] = tensor.clone(memory_format=torch.contiguous_format) if is_shared else tensor.contiguous()
+    if is_shared and isinstance(array, np.ndarray):
+        tensors[name] = array  # `encode_state` decides whether to copy it
+    else:
+        tensors[name] = tensor.clone(memory_format=torch.contiguous_format) if is_shared else tensor.contiguous()
     return {TENSOR if isinstance(array, Tensor) else ARRAY: name}
 
 
