@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -16,12 +17,13 @@ from byzflow.aggregation.arrays.state_dicts import Leaf, copy_array, read_arrays
 from byzflow.aggregation.contributions import SHARED, Client, Sums, Vector, flatten_array
 from byzflow.aggregation.round.receiver import CONTRIBUTIONS
 from byzflow.aggregation.state import as_checkpoint_error, load_state
+from byzflow.checkpoints.exclusions import EXCLUDED, describe_exclusions
+from byzflow.checkpoints.global_model import GLOBAL_MODEL_FILE, has_unsaved_model
 from byzflow.checkpoints.rewind import write_folder
-from byzflow.checkpoints.run_folder import FLOWER_FILE, NOTES, SUSPECT_HISTORY, read_suspect_history
+from byzflow.checkpoints.run_folder import FLOWER_FILE, read_exclusions
 from byzflow.common.text.name_lists import join_names
 from byzflow.errors import ArgumentError, CheckpointError, DataError, ModelError, sanitize_line
 from byzflow.gram import Floats
-from byzflow.verdicts.suspect_history import SuspectHistory
 
 __all__ = ["Contributions", "Trace", "load_contributions", "remove_from_checkpoint"]
 
@@ -153,11 +155,12 @@ class Contributions:
 def load_contributions(checkpoint: str | Path) -> Contributions:
     """Return the contributions in the folder `checkpoint` of a `Robust`, or in a file of its `save_state`.
 
-    They belong to the folder's `global_model.safetensors`. Raises CheckpointError if the run has kept none.
+    They belong to the folder's `global_model.safetensors`. Raises CheckpointError if the run has kept none, or if that
+    file is not the model of the checkpoint.
     """
     path = Path(checkpoint)
     file = path / FLOWER_FILE if path.is_dir() else path
-    return Contributions(_read_sums(load_state(file), file))
+    return Contributions(_read_sums(_load_checkpoint(file) if path.is_dir() else load_state(file), file))
 
 
 def remove_from_checkpoint(
@@ -168,22 +171,35 @@ def remove_from_checkpoint(
     Return the arguments of `Robust` that do so without these clients: `checkpoint`, `exclude_nodes` and
     `contributions`. Stop the server first. No existing file changes. The new folder lacks these clients' sums, and the
     kept rounds of the trained model, so neither a second removal nor a rollback can spoil it.
+
+    It is for a site at fault. Whoever has the models before and after the removal can compute that site's share.
     """
     file = Path(checkpoint).absolute() / FLOWER_FILE
-    saved = load_state(file)
+    saved = _load_checkpoint(file)
     sums = _read_sums(saved, file)
     nodes = _find_clients(sums, clients)
     with as_checkpoint_error(file):
         cleaned = Contributions(sums).remove(saved["model"], nodes)
-        saved["strategy"] = _replace_copies(saved["strategy"], saved["model"], cleaned)
+        replacements = {_identify_array(array): cleaned[name] for name, array in reversed(saved["model"].items())}
+        saved["strategy"] = _replace_copies(saved["strategy"], replacements)
         saved["model"] = cleaned
         sums.by_client = {client: total for client, total in sums.by_client.items() if client not in nodes}
         saved["kept"]["memory"][CONTRIBUTIONS] = sums.state_dict()
-        history = read_suspect_history(saved) or SuspectHistory()
-        history.excluded = list(dict.fromkeys(map(str, [*history.excluded, *nodes])))
-        saved.setdefault(NOTES, {})[SUSPECT_HISTORY] = history.to_json()
+        names = {str(client): name for client, name in sums.names.items()}
+        saved[EXCLUDED] = read_exclusions(saved) | describe_exclusions(map(str, nodes), names)
     write_folder(file, saved, Path(to).absolute(), last_kept=0)
-    return {"checkpoint": str(to), "exclude_nodes": list(map(int, history.excluded)), "contributions": True}
+    return {"checkpoint": str(to), "exclude_nodes": list(map(int, saved[EXCLUDED])), "contributions": True}
+
+
+def _load_checkpoint(file: Path) -> dict[str, Any]:
+    saved = load_state(file)
+    with as_checkpoint_error(file):
+        if has_unsaved_model(file, saved):
+            raise CheckpointError(
+                f"{file} ends after round {saved['rounds']}, and {GLOBAL_MODEL_FILE} has another model, as after a "
+                "full disk: resume the run to repeat the unsaved rounds, or move that file away to go on without them"
+            )
+    return saved
 
 
 def _read_sums(saved: Mapping[str, Any], file: Path) -> Sums:
@@ -194,15 +210,19 @@ def _read_sums(saved: Mapping[str, Any], file: Path) -> Sums:
         return Sums(memory[CONTRIBUTIONS])
 
 
-def _replace_copies(value: Any, model: Mapping[str, Any], cleaned: Mapping[str, Any]) -> Any:
+def _replace_copies(value: Any, replacements: Mapping[object, Any]) -> Any:
     """Return a strategy's saved attributes with the cleaned arrays. From its own copy, it would undo the removal."""
     if isinstance(value, dict):
-        return type(value)({key: _replace_copies(child, model, cleaned) for key, child in value.items()})
-    if isinstance(value, np.ndarray | Tensor):
-        for name, array in model.items():
-            if np.array_equal(value, array):
-                return torch.tensor(cleaned[name]).to(value) if isinstance(value, Tensor) else cleaned[name]
+        return type(value)({key: _replace_copies(child, replacements) for key, child in value.items()})
+    if isinstance(value, np.ndarray | Tensor) and (cleaned := replacements.get(_identify_array(value))) is not None:
+        return torch.tensor(cleaned).to(value) if isinstance(value, Tensor) else cleaned
     return value
+
+
+def _identify_array(array: Leaf) -> object:
+    """Return a key that arrays with equal values share, whatever their types."""
+    values = array.double().numpy() if isinstance(array, Tensor) else array
+    return values.shape, hashlib.sha256(np.add(values.ravel(), 0.0, dtype=np.float64).data).digest()  # -0 becomes 0
 
 
 def _find_clients(sums: Sums, clients: Collection[Client | None]) -> list[Client]:

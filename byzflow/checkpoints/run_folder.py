@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import secrets
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -16,8 +17,10 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.aggregation import state as files
+from byzflow.checkpoints.exclusions import EXCLUDED
 from byzflow.checkpoints.history_file import HistoryFile, get_history_path
 from byzflow.checkpoints.lock import RunLock, identify_version
+from byzflow.checkpoints.outputs import record_outputs
 from byzflow.common.files.output_files import link_or_copy
 from byzflow.errors import CheckpointError, FederationError, NewerFormat, NotWritten
 from byzflow.verdicts.suspect_history import SuspectHistory
@@ -66,6 +69,8 @@ class RunFolder:
         self.resumed_rounds = 0
         self.abandoned: tuple[int, ...] = ()
         self.suspects = SuspectHistory()
+        self.outputs: list[str | Path] = []
+        """The other files and folders that this start writes, for `byzflow rewind --without`."""
         self._warn = warn
         self._loaded_version: object = None
         self._keep_failure = WarnOnce(warn)
@@ -89,6 +94,8 @@ class RunFolder:
         A folder that keeps its rounds needs round 0: an attack may begin at once, and a new run would forget the spent
         privacy.
         """
+        with suppress(CheckpointError):  # each save tries again
+            self._record_outputs()
         if self._loaded_version is None:
             self._keep_earlier_checkpoint()
             self._move_earlier_rounds()
@@ -107,10 +114,19 @@ class RunFolder:
         Raises NotWritten, or CheckpointError for a value that no file can hold. A round that is only not kept warns.
         """
         with self._writing:
+            self._record_outputs()
             files.save_state(self.file, {**content, **store_history()})
             if self.keeps_rounds:
                 with self._keep_failure.catch():
                     self._keep_round(content["rounds"])
+
+    def _record_outputs(self) -> None:
+        if self.outputs:
+            try:
+                record_outputs(self.file, self.outputs)
+            except (OSError, CheckpointError) as error:
+                raise NotWritten(f"no checkpoint was written to {self.file}: {error}") from None
+            self.outputs = []
 
     def _keep_round(self, rounds: int) -> None:
         folder = get_kept_folder(self.file)
@@ -203,13 +219,20 @@ def make_notes(suspects: Iterable[str], rounds_file: str | Path | None, history:
     time = datetime.now(UTC).isoformat(timespec="seconds")
     file = "" if rounds_file is None else str(Path(rounds_file).absolute())
     notes = {"time": time, "suspects": ", ".join(suspects), "rounds_file": file, SUSPECT_HISTORY: history.to_json()}
-    return {NOTES: notes}
+    return {NOTES: notes | {"nonce": secrets.token_hex(8)}}  # the first kept round identifies its run
 
 
 def read_suspect_history(saved: Mapping[str, Any]) -> SuspectHistory | None:
     """Return the history in the notes of a checkpoint; None if it has none."""
     text = saved.get(NOTES, {}).get(SUSPECT_HISTORY)
     return None if text is None else SuspectHistory.from_json(text)
+
+
+def read_exclusions(saved: Mapping[str, Any]) -> dict[str, str]:
+    """Return the result of `describe_exclusions` in a checkpoint."""
+    from byzflow.upgrade.servers import infer_exclusions
+
+    return dict(saved[EXCLUDED]) if EXCLUDED in saved else dict.fromkeys(infer_exclusions(saved), "")
 
 
 def select_outdated_rounds(rounds: Collection[int], newest: int) -> list[int]:

@@ -16,7 +16,8 @@ from byzflow.errors import ByzflowError
 @click.option(
     "--without", "sites", metavar="SITE", multiple=True,
     help="Use the last kept round before this site first counted, exclude the site, and list the files that still hold "
-    "something of it. SITE is its name, its node id, or the id that it reports, such as client-id=3.",
+    "something of it. SITE is its name, its node id, or the id that it reports, such as client-id=3. "
+    "Repeat the option for several sites.",
 )  # fmt: skip
 @click.option("--to", "target", type=click.Path(path_type=Path), help="The new folder. Default: FOLDER-from-N.")
 @click.option("--json", "as_json", is_flag=True, help="Print the result of --without as JSON.")
@@ -27,16 +28,13 @@ def command(folder: Path, number: int | None, sites: tuple[str, ...], target: Pa
     Stop the server first. Existing files are unchanged, and spent privacy budget is not restored.
     """
     from byzflow.checkpoints.run_folder import FEDERATION_FILE, FLOWER_FILE, list_kept_rounds
-    from byzflow.cli.rollback import print_rounds, roll_back, withdraw_site
+    from byzflow.cli.rollback import print_rounds, roll_back, withdraw_sites
 
-    if len(sites) > 1:
-        raise ByzflowError(f"--without takes one site, got {len(sites)}: repeat the command on the new folder")
-    site = sites[0] if sites else None
-    if site is not None and number is not None:
+    if sites and number is not None:
         raise ByzflowError(f"--without chooses the round itself: remove --round {number}")
-    if site is None and as_json:
+    if not sites and as_json:
         raise ByzflowError("--json prints the result of --without: add --without SITE")
-    if target is not None and number is None and site is None:
+    if target is not None and number is None and not sites:
         raise ByzflowError(f"--to {target} needs the round to roll back to: add --round N or --without SITE")
     folder = Path(os.path.abspath(folder))
     checkpoints = [folder / name for name in (FLOWER_FILE, FEDERATION_FILE) if list_kept_rounds(folder / name)]
@@ -48,8 +46,8 @@ def command(folder: Path, number: int | None, sites: tuple[str, ...], target: Pa
         )
     if len(checkpoints) > 1:
         raise ByzflowError(f"{folder} holds a run of Flower and one of byzflow node: move one of them away")
-    if site is not None:
-        withdraw_site(checkpoints[0], site, target, as_json)
+    if sites:
+        withdraw_sites(checkpoints[0], sites, target, as_json)
     elif number is None:
         print_rounds(checkpoints[0])
     else:

@@ -1,12 +1,10 @@
-"""The work of `byzflow rewind`. For `--without`: the nodes of a site, the round from which it counts, and its files."""
+"""The work of `byzflow rewind`."""
 
 from __future__ import annotations
 
-import glob
 import json
-import math
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -14,20 +12,18 @@ from typing import Any
 
 import click
 
-from byzflow.aggregation.state import as_checkpoint_error, load_state, read_state_file
+from byzflow.aggregation.state import as_checkpoint_error, get_previous_path, load_state, read_state_file
 from byzflow.checkpoints import run_folder
-from byzflow.checkpoints.global_model import GLOBAL_MODEL_FILE
-from byzflow.checkpoints.rewind import find_run_checkpoints, has_privacy, rewind_run
+from byzflow.checkpoints.outputs import read_outputs
+from byzflow.checkpoints.rewind import Erase, find_run_checkpoints, has_privacy, rewind_run
 from byzflow.checkpoints.run_folder import FEDERATION_FILE, FLOWER_FILE, NOTES, list_kept_rounds
+from byzflow.cli.footprint import Footprint, select_nodes
 from byzflow.cli.outputs import print_note
 from byzflow.common.text.json_text import json_text
-from byzflow.common.text.name_lists import join_names
 from byzflow.common.text.terminal import quote_argument
-from byzflow.errors import ByzflowError, CheckpointError, SpecError, sanitize_line
-from byzflow.federation.runtime.checkpoint import DATA_DIGEST
+from byzflow.errors import ByzflowError, CheckpointError, sanitize_line
 from byzflow.upgrade.checkpoints import add_earlier_members, rebuild_suspect_history
 from byzflow.verdicts.files import RunFile
-from byzflow.verdicts.identities import MAX_LISTED_SITES, list_spellings
 from byzflow.verdicts.recovery import describe_rollback, format_exclusion
 from byzflow.verdicts.rounds import FLOWER, NODE
 from byzflow.verdicts.suspect_history import SuspectHistory, find_common_clean_round
@@ -46,18 +42,32 @@ def _read_run(notes: Mapping[str, str], checkpoint: Path) -> RunFile | None:
     return run if is_own else None
 
 
+def _read_newest(checkpoint: Path, key: str = "rounds") -> dict[str, Any]:
+    """Return the newest readable checkpoint with this key; {} without one."""
+    for file in (checkpoint, get_previous_path(checkpoint), *reversed(list_kept_rounds(checkpoint).values())):
+        with suppress(CheckpointError):
+            if key in (saved := read_state_file(file)):
+                return saved
+    return {}
+
+
 def _read_history(checkpoint: Path) -> SuspectHistory:
-    """Return the suspects and exclusions in the newest readable checkpoint with notes."""
-    for file in (checkpoint, *reversed(list_kept_rounds(checkpoint).values())):
-        with suppress(CheckpointError), as_checkpoint_error(file):
-            saved = read_state_file(file)
-            if NOTES in saved:
-                history = run_folder.read_suspect_history(saved)
-                if history is not None and history.members_since == 1:
-                    return history
-                run = _read_run(saved[NOTES], checkpoint)
-                return add_earlier_members(history or rebuild_suspect_history(saved, run, print_note), run)
-    return SuspectHistory()
+    """Return the suspects, members and exclusions of a folder. Its audit may have members that no checkpoint has."""
+    saved = _read_newest(checkpoint, NOTES)
+    if not saved:
+        return SuspectHistory()
+    with as_checkpoint_error(checkpoint):
+        run = _read_run(saved[NOTES], checkpoint)
+        history = run_folder.read_suspect_history(saved) or rebuild_suspect_history(saved, run, print_note)
+        if history.members_since != 1:
+            history = add_earlier_members(history, run)
+        history.excluded = list(run_folder.read_exclusions(_read_newest(checkpoint))) or history.excluded
+    if run is not None:
+        for round in run.rounds:
+            if round.number > history.last_round:
+                names = {round.get_node_id(name): name for name in round.participants}
+                history.add_members(round.number, names, set(map(round.get_node_id, round.list_senders())), {})
+    return history
 
 
 def print_rounds(checkpoint: Path) -> None:
@@ -101,55 +111,92 @@ def roll_back(checkpoint: Path, number: int, target: Path | None) -> None:
     _print_rollback(checkpoint, folder, chosen, history)
 
 
-def _make_folder(checkpoint: Path, chosen: int, target: Path | None, history: SuspectHistory) -> Path:
+def _make_folder(
+    checkpoint: Path, chosen: int, target: Path | None, history: SuspectHistory, erase: Erase | None = None
+) -> Path:
     folder = Path(os.path.abspath(target or f"{checkpoint.parent}-from-{chosen}"))
-    rewind_run(checkpoint, chosen, folder, history)
+    rewind_run(checkpoint, chosen, folder, history, erase)
     return folder
 
 
 def _print_rollback(checkpoint: Path, folder: Path, chosen: int, history: SuspectHistory) -> None:
     source = checkpoint.parent
     saved = load_state(folder / checkpoint.name)
-    first, last = run_folder.read_abandoned(saved)
-    click.echo(f"{folder} resumes after round {chosen}, and abandons rounds {first} to {last}.")
+    abandoned = run_folder.read_abandoned(saved)
+    loss = f", and abandons rounds {abandoned[0]} to {abandoned[1]}" if abandoned else ""
+    click.echo(f"{folder} resumes after round {chosen}{loss}.")
     if has_privacy(saved):
-        click.echo(f"Their privacy stays spent. Do not resume {source} again: it would not count the new rounds.")
+        click.echo(f"The run's privacy stays spent. Do not resume {source} again: it would not count the new rounds.")
     _print_warnings(history, chosen)
     _print_next_start(folder / checkpoint.name, history.list_exclusions())
 
 
-def withdraw_site(checkpoint: Path, query: str, target: Path | None, as_json: bool) -> None:
-    history = _read_history(checkpoint)
-    nodes = select_nodes(history, query)
-    history.excluded = list(dict.fromkeys([*history.excluded, *nodes]))
-    footprint = Footprint(checkpoint, history, nodes)
-    counted = footprint.counted_round
-    clean_rounds = [number for number in list_kept_rounds(checkpoint) if counted is not None and number < counted]
-    chosen = max(clean_rounds, default=0)
-    folder = _make_folder(checkpoint, chosen, target, history) if clean_rounds else None
-    files = footprint.list_files()
-    for other in find_run_checkpoints(checkpoint, folder or checkpoint.parent):
-        if other.parent != folder or footprint.first_round <= chosen:
-            with suppress(CheckpointError):  # a damaged folder must not hide the new one
-                files += Footprint(other, _read_history(other), nodes).list_files()
-    paths = list(dict.fromkeys(map(str, files)))
-    name = history.members[nodes[0]].name
+def withdraw_sites(checkpoint: Path, queries: Sequence[str], target: Path | None, as_json: bool) -> None:
+    folders = _drop_second_paths([checkpoint, *find_run_checkpoints(checkpoint, target or checkpoint.parent)])
+    histories = {file: _read_history(file) for file in folders}
+    history = histories[checkpoint]
+    members = {node: member for other in reversed(histories.values()) for node, member in other.members.items()}
+    sites = [select_nodes(members, query, history.last_round) for query in queries]
+    names = {node: members[node].name for site in sites for node in site}
+    own = Footprint(checkpoint, _read_newest(checkpoint), history, names)
+    files = own.list_files()
+    history.excluded = list(dict.fromkeys([*history.excluded, *names]))
+    for file, other in list(histories.items())[1:]:
+        files += _list_other_files(file, other, names)
+        if file.parent not in read_outputs(checkpoint):  # since such an origin, a node may have been readmitted
+            _adopt_exclusions(history, other, file.parent)
+    paths = list(map(str, _drop_second_paths(files)))
+    history.members = members
+    chosen = own.clean_round
+    folder = None if chosen is None else _make_folder(checkpoint, chosen, target, history, own.erase_records)
+    name = ", ".join(dict.fromkeys(names[site[0]] for site in sites))
+    counted = own.counted_round
     needs_new_run = counted is not None and not chosen
     if as_json:
-        facts = {"site": name, "nodes": nodes, "counted_round": counted, "reason": footprint.reason, "files": paths}
-        rollback = {"round": folder and chosen, "folder": folder and str(folder), "needs_new_run": needs_new_run}
+        facts = {"site": name, "nodes": list(names), "counted_round": counted, "reason": own.reason, "files": paths}
+        rollback = {"round": chosen, "folder": folder and str(folder), "needs_new_run": needs_new_run}
         click.echo(json_text({**facts, **rollback, "exclude_nodes": history.list_exclusions()}))
         return
-    click.echo(f"{sanitize_line(name)}: {footprint.reason}.")
+    click.echo(f"{sanitize_line(name)}: {own.reason}.")
     if needs_new_run:
         click.echo("No trained round is kept from before that, so only a new run removes the site.")
-    click.echo("These files still hold something of the site, and so may logs and copies of the model:")
+    click.echo("Delete these files. Logs, reports, and your own copies of the model may also hold the site:")
     for path in paths:
         click.echo(f"    {path}")
-    if folder is not None:
+    if folder is not None and chosen is not None:
         _print_rollback(checkpoint, folder, chosen, history)
-    elif counted is None:
-        _print_next_start(checkpoint, history.list_exclusions())
+    else:
+        server = FLOWER if checkpoint.name == FLOWER_FILE else NODE
+        click.echo(f"Next: start a new run in a new folder, with {format_exclusion(history.list_exclusions(), server)}")
+
+
+def _drop_second_paths(files: list[Path]) -> list[Path]:
+    """Return each file once, although a link such as "latest" may lead to its folder too."""
+    first_paths: dict[Path, Path] = {}
+    for file in files:
+        first_paths.setdefault(file.parent.resolve() / file.name, file)
+    return list(first_paths.values())
+
+
+def _list_other_files(checkpoint: Path, history: SuspectHistory, names: Mapping[str, str]) -> list[Path]:
+    """Return the files of another folder of the run, unless it has gone on without these nodes."""
+    footprint = Footprint(checkpoint, _read_newest(checkpoint), history, names)
+    files = footprint.list_files()
+    if files and footprint.counted_round is None and names.keys() <= set(history.excluded):
+        print_note(
+            f"{checkpoint.parent} has trained without the site, but names it: repeat this command on that folder"
+        )
+        return []
+    return files
+
+
+def _adopt_exclusions(history: SuspectHistory, other: SuspectHistory, folder: Path) -> None:
+    if lacking := [node for node in other.excluded if node not in history.list_exclusions()]:
+        history.excluded += lacking
+        print_note(
+            f"{folder} excludes node {', '.join(lacking)}, so the new folder does too. If that site has withdrawn, "
+            "repeat this command with a further --without for it"
+        )
 
 
 def _print_warnings(history: SuspectHistory, chosen: int) -> None:
@@ -184,77 +231,3 @@ def _print_next_start(checkpoint: Path, excluded: list[str]) -> None:
     click.echo("Flower accepts these keys only if pyproject.toml has them. Set them under [tool.flwr.app.config]:")
     for key in keys:
         click.echo(f"    {key}")
-
-
-def select_nodes(history: SuspectHistory, query: str) -> list[str]:
-    """Return the node ids of a site. Raises SpecError for an unknown one.
-
-    A client that restarts gets a new id. So nodes at other times with the same name or self-reported id count too.
-    """
-    members = history.members
-    node_id = query.removeprefix("node ").removeprefix("node-")
-    nodes = [node for node, member in members.items() if query == member.name or node == node_id]
-    if query and not nodes:
-        nodes = [node for node, member in members.items() if query in list_spellings(member.reported_id)]
-    if not nodes:
-        names = join_names(dict.fromkeys(member.name for member in members.values()), MAX_LISTED_SITES)
-        step = f"pass one of {names}" if names else "restore the audit file of this older run, or pass --round N"
-        raise SpecError(sanitize_line(f"--without {query!r} is no site that the checkpoint records: {step}", 1000))
-    own = members[nodes[0]]
-    for node, member in members.items():
-        is_namesake = member.name == own.name or (own.reported_id and member.reported_id == own.reported_id)
-        overlaps = member.first_round <= own.last_round and own.first_round <= member.last_round
-        if is_namesake and not overlaps and node not in nodes:
-            nodes.append(node)
-    return nodes
-
-
-class Footprint:
-    """What the folder of a checkpoint holds of these nodes. A round without a record counts as if it had used them.
-
-    `counted_round` is the first round whose model or state has anything of them: 0 for the schema, None for no round.
-    From `first_round` on, the checkpoints name them.
-    """
-
-    def __init__(self, checkpoint: Path, history: SuspectHistory, nodes: Collection[str]) -> None:
-        self._checkpoint = checkpoint
-        saved = load_state(checkpoint)
-        members = [history.members[node] for node in nodes if node in history.members]
-        reasons = {}
-        with as_checkpoint_error(checkpoint):
-            self._notes = dict(saved.get(NOTES, {}))
-            last_round = max([int(saved["rounds"]), *list_kept_rounds(checkpoint)])
-            if _has_inferred_scales(saved.get("settings", {})) and set(nodes).difference(history.outside_schema):
-                reasons[0] = "its column summaries have set the model's schema and scales, before round 1"
-        if history.last_round < last_round:
-            reasons[history.last_round + 1] = f"no readable checkpoint records round {history.last_round + 1}"
-        if last_round and history.members_since != 1:
-            reasons[1] = "the checkpoint does not record who took part in the first rounds"
-        for member in members:
-            if member.counted_round is not None:
-                reasons[member.counted_round] = f"it first counted in round {member.counted_round}"
-        self.counted_round = min(reasons, default=None)
-        self.reason = reasons[min(reasons)] if reasons else "none of its updates counted, so no rollback is needed"
-        self.first_round = min([*reasons, *(member.first_round for member in members)], default=math.inf)
-
-    def list_files(self) -> list[Path]:
-        """Return the files with their updates or effects, or with records such as their scores and errors."""
-        if self.first_round == math.inf:
-            return []
-        checkpoint = self._checkpoint
-        files = sorted(checkpoint.parent.glob(f"{checkpoint.name}*"))
-        files += [file for number, file in list_kept_rounds(checkpoint).items() if number >= self.first_round]
-        outputs = [self._notes.get("rounds_file")]
-        if self.counted_round is not None:
-            outputs += [checkpoint.with_name(GLOBAL_MODEL_FILE), self._notes.get("model_file")]
-        for file in map(Path, filter(None, outputs)):
-            files += [file, file.with_suffix(".html")]  # as `byzflow report` names its page
-            files += sorted(file.parent.glob(f"{glob.escape(file.stem)}-abandoned-*{file.suffix}"))
-        return [file for file in files if file.is_file()]
-
-
-def _has_inferred_scales(settings: Mapping[str, Any]) -> bool:
-    """Return whether the inputs of a federation's model are scaled by the sites' data. Each setting is a `repr`."""
-    name = settings.get("data.name", "")
-    has_files = bool(name) and ":" not in name and name != repr(settings.get(DATA_DIGEST))
-    return settings.get("data.standardize") == "True" or (has_files and settings.get("data.description") == "None")

@@ -15,6 +15,7 @@ from logging import getLogger
 from threading import Event, Thread
 from typing import Any, Literal, NamedTuple, Self
 
+from byzflow.checkpoints.outputs import EVENTS_SUFFIX
 from byzflow.errors import CutShort, SpecError, format_error, suggest_names
 from byzflow.federation.round_report import RoundReport, flatten_report
 from byzflow.peers.links import TRAFFIC
@@ -131,7 +132,7 @@ class _TensorBoard(Monitor):
     def __init__(self, target: str, settings: Mapping[str, Any], done: int) -> None:
         from torch.utils.tensorboard import SummaryWriter
 
-        self._writer: Any = SummaryWriter(target, purge_step=done + 1 if done else None)
+        self._writer: Any = SummaryWriter(target, purge_step=done + 1 if done else None, filename_suffix=EVENTS_SUFFIX)
 
     def write(self, rounds: Sequence[RoundMetrics]) -> None:
         for round in rounds:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from logging import getLogger
 from typing import Any
@@ -18,6 +19,18 @@ def upgrade_server_state(saved: Mapping[str, Any]) -> dict[str, Any]:
     if aggregator != stored and not saved.get("auto_rule"):
         getLogger("byzflow").warning("%s", describe_change(stored, aggregator))
     return {"form": "", **saved, "aggregator": aggregator, "memory": upgrade_state(saved["memory"])}
+
+
+def infer_exclusions(saved: Mapping[str, Any]) -> list[str]:
+    """Return the excluded ids in a checkpoint of up to 0.17: from its notes, or else from the text of its setting."""
+    from byzflow.checkpoints.run_folder import read_suspect_history
+
+    history = read_suspect_history(saved)
+    if history is not None and history.excluded:
+        return history.excluded
+    settings = saved.get("settings", {})
+    text = settings.get("exclude_nodes", settings.get("federation.exclude_nodes", ""))
+    return re.findall(r"(\d+)[],)]", text)  # a long text is cut, perhaps within an id
 
 
 def infer_trained_more(other: Mapping[str, Any], own: Mapping[str, Any]) -> bool:

@@ -143,6 +143,7 @@ CHANGES = {
         "staleness": 1,
         "keep_checkpoints": True,
         "exclude_nodes": [0],
+        "readmit": [0],
     },
     "nodes": {"count": 6, "honest": 6, "byzantine": 1, "roles.0": "eval", "sizes": [20, 10, 10, 10, 10]},
     "data": {

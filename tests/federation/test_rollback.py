@@ -6,15 +6,18 @@ import asyncio
 import json
 import re
 from contextlib import closing, suppress
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 import byzflow
+from byzflow.aggregation.state import read_state_file, save_state
 from byzflow.checkpoints.run_folder import list_kept_rounds
 from byzflow.cli import group
 from byzflow.config.build import build_federation
-from byzflow.errors import CutShort, SpecError
+from byzflow.errors import CutShort, FederationError, SpecError
+from byzflow.federation.monitors import Monitors
 from byzflow.federation.processes.process_roles import make_process
 from byzflow.federation.round_report import RoundFile
 from byzflow.learning.trained_model import read_model_file
@@ -39,7 +42,7 @@ def run_server_and_workers(keys, absent=()):
 def invoke_rewind(*arguments):
     result = CliRunner().invoke(group, ["rewind", *map(str, arguments)])
     assert result.exit_code == 0, result.output
-    return result.output
+    return result.stdout
 
 
 @pytest.mark.slow
@@ -129,6 +132,7 @@ def test_the_verdict_has_the_commands_and_a_new_start_keeps_the_earlier_rounds(t
         ({"federation.exclude_nodes": [0, 1]}, r"exclude_nodes: .*2 of 4 .*needs 3"),
         ({"federation.exclude_nodes": [0], "federation.quorum": 4}, r"3 of 4 .*needs 4"),
         ({"federation.exclude_nodes": [0], "federation.topology": "full"}, "exclude_nodes: .* needs a server"),
+        ({"federation.readmit": [0]}, r"readmit: .*folder"),
         ({"federation.keep_checkpoints": True}, r"keep_checkpoints: .*folder"),
     ],
 )
@@ -137,14 +141,54 @@ def test_a_setting_that_cannot_work_is_refused(keys, text):
         make_deployment(make_config({"aggregation.f": 1} | keys))
 
 
-@pytest.mark.parametrize(("key", "value"), [("exclude_nodes", [0]), ("keep_checkpoints", True)])
+@pytest.mark.parametrize(("key", "value"), [("exclude_nodes", [0]), ("readmit", [0]), ("keep_checkpoints", True)])
 def test_a_simulation_refuses_the_keys_of_a_server(key, value):
     with pytest.raises(SpecError, match=rf"federation.{key}: .*server.*`byzflow node`"):
         build_federation(make_config({f"federation.{key}": value}), "star")
 
 
-def withdraw(folder, site):
-    return json.loads(invoke_rewind(folder, "--without", site, "--json"))
+def withdraw(folder, site, *options):
+    return json.loads(invoke_rewind(folder, "--without", site, "--json", *options))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keeps", [False, True])
+def test_a_resumed_server_needs_its_exclusions_or_readmit(keeps, tmp_path):
+    keys = {"federation.checkpoint": str(tmp_path), "federation.resume": True, "federation.keep_checkpoints": keeps}
+    run_server_and_workers(keys | {"federation.rounds": 1, "federation.quorum": 3, "federation.exclude_nodes": [2]})
+    keys |= {"federation.rounds": 2, "federation.quorum": 4}
+    saved = read_state_file(tmp_path / "federation.safetensors")
+    without_key = {key: value for key, value in saved.items() if key != "excluded_nodes"}  # as 0.17 wrote it
+    for state in (without_key, saved):
+        save_state(tmp_path / "federation.safetensors", state)
+        with pytest.raises(FederationError, match=r"federation.exclude_nodes=\[2\].*federation.readmit=\[2\]"):
+            run_server_and_workers(keys)
+    server, _ = run_server_and_workers(keys | {"federation.readmit": [2]})
+    assert 2 in server.history[-1].weights
+    run_server_and_workers(keys)  # the finished run has the same settings without that key
+
+
+@pytest.mark.slow
+def test_a_server_goes_on_without_the_name_of_a_withdrawn_worker(tmp_path, monkeypatch):
+    names = {"server": "server", "York": 0, "Bath": 1, "Leeds": 2, "Hull": 3}
+    monkeypatch.setattr("byzflow.federation.processes.deployment.Deployment.map_key_names_to_ids", lambda _: names)
+    keys = {"federation.checkpoint": str(tmp_path / "run"), "federation.keep_checkpoints": True}
+    keys |= {"federation.resume": True, "model.file": str(tmp_path / "model.safetensors"), "model.keep": "best"}
+    keys |= {"metrics.monitors": [f"tensorboard:{tmp_path / 'board'}"]}
+    without = {"federation.quorum": 3, "federation.exclude_nodes": [2]}
+    run_server_and_workers(keys | without | {"federation.rounds": 2})
+    server, _ = run_server_and_workers(
+        keys | {"federation.rounds": 3, "federation.quorum": 4, "federation.readmit": [2]}
+    )
+    with Monitors(keys["metrics.monitors"], {}, 0) as sink:
+        sink(server.history[-1])
+    result = withdraw(tmp_path / "run", "Leeds")
+    for file in result["files"]:
+        Path(file).unlink()
+    left = [file for file in tmp_path.rglob("*") if file.is_file()]
+    assert [file for file in left if b"Leeds" in file.read_bytes() or re.match("model|events", file.name)] == []
+    server, _ = run_server_and_workers(keys | without | {"federation.checkpoint": result["folder"]})
+    assert [bool(report.weights) for report in server.history] == [False] * 2 + [True] * 4
 
 
 @pytest.mark.slow
@@ -153,8 +197,8 @@ def test_a_worker_withdraws_from_the_round_in_which_it_first_counted(tmp_path, m
     keys = {"federation.checkpoint": str(tmp_path / "run"), "federation.keep_checkpoints": True}
     keys |= {"federation.resume": True, "model.file": str(tmp_path / "model.safetensors")}
     run_server_and_workers(keys | {"federation.rounds": 2, "federation.quorum": 3, "federation.exclude_nodes": [2]})
-    assert withdraw(tmp_path / "run", 2)["counted_round"] is None
-    run_server_and_workers(keys | {"federation.rounds": 4, "federation.quorum": 4})
+    assert withdraw(tmp_path / "run", 2, "--to", tmp_path / "early")["counted_round"] is None
+    run_server_and_workers(keys | {"federation.rounds": 4, "federation.quorum": 4, "federation.readmit": [2]})
     result = withdraw(tmp_path / "run", 2)
     assert (result["counted_round"], result["folder"]) == (3, str(tmp_path / "run-from-2"))
     assert keys["model.file"] in result["files"]
@@ -173,5 +217,6 @@ def test_only_a_new_run_removes_a_site_from_the_scales_of_the_schema(tmp_path):
     assert (result["counted_round"], result["folder"], result["needs_new_run"]) == (0, None, True)
     assert str(tmp_path / "run" / "federation.safetensors.kept" / "000000.safetensors") in result["files"]
     later = "federation.resume=true", "federation.rounds=2", "federation.exclude_nodes=[]", "federation.quorum=4"
+    later += ("federation.readmit=[3]",)
     SiteRun(tmp_path, *keys, "aggregation.f=1", *later).run({"server": "nowhere.csv", **files})
     assert withdraw(tmp_path / "run", 3)["round"] == 1

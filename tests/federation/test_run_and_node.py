@@ -129,6 +129,7 @@ NOT_COMPARED = {
     **dict.fromkeys(("server.name", "server.keys"), "only secure the links"),
     **dict.fromkeys(("metrics.file", "metrics.monitors"), "only receive the reports"),
     **dict.fromkeys(("federation.keep_checkpoints", "federation.exclude_nodes"), "`byzflow run` refuses them"),
+    "federation.readmit": "`byzflow run` refuses it",
     "training.augment": "a node draws it from the operating system",
     "data.root": "is the folder of downloads",
 }

@@ -130,16 +130,12 @@ def test_a_poisoned_round_gets_a_warning_with_a_clean_one(copied_run_folder):
 
 
 def test_a_resume_that_drops_an_exclusion_is_told_the_whole_list(copied_run_folder, caplog):
-    first, second = (copied_run_folder.with_name(name) for name in "ab")
-    for folder in (first, second):
-        invoke_cli("rewind", copied_run_folder, "--round", 0, "--to", folder)
-    train_keeping_checkpoints(make_grid_attacked_from_round_10(), 1, checkpoint=first, exclude_nodes=[100])
-    strategy, _ = train_keeping_checkpoints(
-        make_grid_attacked_from_round_10(),
-        1,
-        checkpoint=second,
-        **parse_keyword_arguments(pop_logged_advice(caplog, "and pass (.*)")),
-    )
+    folder = copied_run_folder.with_name("rewound")
+    invoke_cli("rewind", copied_run_folder, "--round", 0, "--to", folder)
+    with pytest.raises(FederationError) as refusal:
+        train_keeping_checkpoints(make_grid_attacked_from_round_10(), 1, checkpoint=folder, exclude_nodes=[100])
+    options = parse_keyword_arguments(re.search(r"keep it out, pass (.*?\])", str(refusal.value))[1])
+    strategy, _ = train_keeping_checkpoints(make_grid_attacked_from_round_10(), 1, checkpoint=folder, **options)
     assert (list(strategy.audit[0].weights), list_warnings(caplog)) == ([101, 103, 104], [])
 
 

@@ -307,7 +307,7 @@ def test_tensorboard_gets_the_same_figures(monkeypatch: pytest.MonkeyPatch, tmp_
     scalars = {}
 
     class SummaryWriter:
-        def __init__(self, folder):
+        def __init__(self, folder, filename_suffix):
             assert folder == str(tmp_path)
 
         def add_scalar(self, name, value, step):

@@ -3,6 +3,7 @@
 import copy
 import logging
 import pickle
+import re
 
 import numpy as np
 import pytest
@@ -11,10 +12,12 @@ from flwr.server import strategy as older
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAdam, FedAvg, FedAvgM
 from safetensors.numpy import load_file
 
+from byzflow import contributions
 from byzflow.aggregation import contributions as sums_module
+from byzflow.aggregation import state
 from byzflow.checkpoints.run_folder import FLOWER_FILE, list_kept_rounds
 from byzflow.contributions import load_contributions, remove_from_checkpoint
-from byzflow.errors import ArgumentError, CheckpointError, SpecError
+from byzflow.errors import ArgumentError, CheckpointError, FederationError, SpecError
 from byzflow_flower import LocalGrid, Robust, legacy
 from tests.flower.commands import invoke_cli
 from tests.flower.federation import (
@@ -118,7 +121,7 @@ class KeepsItsModel(FedAvg):
 
 @pytest.mark.parametrize("keeps", [False, True])
 @pytest.mark.parametrize("kind", [FedAvg, FedAvgM, FedAdam, KeepsItsModel])
-def test_a_new_folder_resumes_with_the_cleaned_model_and_without_the_site(kind, keeps, tmp_path, caplog):
+def test_a_new_folder_resumes_with_the_cleaned_model_and_without_the_site(kind, keeps, tmp_path):
     source, target = tmp_path / "run", tmp_path / "cleaned"
     options = {"keep_checkpoints": keeps, "node_names": {102: "Leeds"}}
     robust, model = train(3, strategy=kind(fraction_evaluate=0.0), checkpoint=source, exclude_nodes=[106], **options)
@@ -146,8 +149,45 @@ def test_a_new_folder_resumes_with_the_cleaned_model_and_without_the_site(kind, 
         torch.testing.assert_close(last, cleaned)
 
     remove_from_checkpoint(source, [102], tmp_path / "forgetful")
-    train(4, strategy=kind(fraction_evaluate=0.0), checkpoint=tmp_path / "forgetful", exclude_nodes=[106])
-    assert "exclude_nodes=[106, 102]" in caplog.text
+    with pytest.raises(FederationError, match=r"exclude_nodes=\[106, 102\]"):
+        train(4, strategy=kind(fraction_evaluate=0.0), checkpoint=tmp_path / "forgetful", exclude_nodes=[106])
+
+
+def test_a_save_writes_the_sums_without_a_copy_and_the_log_states_its_bytes(tmp_path, monkeypatch, caplog):
+    written = set()
+    write_tensors = state.write_tensors
+
+    def note_addresses(path, tensors, *args, **options):
+        written.update(tensor.data_ptr() for tensor in tensors.values())
+        write_tensors(path, tensors, *args, **options)
+
+    monkeypatch.setattr(state, "write_tensors", note_addresses)
+    caplog.set_level("INFO", "flwr")
+    robust, _ = train(1, checkpoint=tmp_path)
+    sums = robust.contributions._sums.by_client
+    assert sums
+    assert {total.ctypes.data for total in sums.values()} <= written
+    assert re.search(r"up to (\S+) MiB of memory.*Each round writes up to \1 MiB", caplog.text)
+
+
+def test_a_save_takes_one_array_under_two_names_and_an_encoded_state_is_a_copy(tmp_path):
+    array = np.arange(6.0).reshape(2, 3)
+    arrays = {"first": array, "second": array, "transposed": array.T, "row": array[0], "end": array[1]}
+    state.save_state(tmp_path / "state", arrays)
+    np.testing.assert_equal(state.load_state(tmp_path / "state"), arrays)
+    encoded = state.encode_state({"array": array})
+    array += 1
+    np.testing.assert_equal(state.decode_state(*encoded)["array"], array - 1)
+
+
+@pytest.mark.medium
+def test_a_removal_reads_each_array_of_the_optimizer_once(tmp_path, monkeypatch):
+    _, model = train(1, strategy=FedAdam(fraction_evaluate=0.0), checkpoint=tmp_path / "run")
+    calls = []
+    identify = contributions._identify_array
+    monkeypatch.setattr(contributions, "_identify_array", lambda array: calls.append(1) or identify(array))
+    remove_from_checkpoint(tmp_path / "run", [102], tmp_path / "removed")
+    assert len(model) < len(calls) <= 3 * len(model)  # the model, and two moments
 
 
 def test_a_resume_discards_sums_only_on_request(tmp_path):

@@ -104,7 +104,7 @@ def test_the_commands_of_the_verdict_give_the_model_of_a_run_that_lost_the_node(
     assert invoke_cli("rewind", new, "--round", 0).exit_code == 0  # the new folder has the earlier rounds too
 
 
-def test_a_node_is_taken_back_by_resuming_without_the_option(tmp_path):
+def test_a_node_is_taken_back_by_resuming_with_readmit(tmp_path):
     config = {"f": 1, "robust-checkpoint": str(tmp_path), "robust-keep-checkpoints": True}
     with_exclusions = Robust.from_run_config(FedAvg(), config | {"robust-exclude-nodes": "101, 103"})
     run_strategy(with_exclusions, make_grid(), rounds=1)
@@ -114,7 +114,9 @@ def test_a_node_is_taken_back_by_resuming_without_the_option(tmp_path):
         1,
     )
     assert with_exclusions.evaluate_audit[0].rejected == ()
-    without_exclusions = Robust.from_run_config(FedAvg(), config | {"robust-exclude-nodes": ""})
+    without_exclusions = Robust.from_run_config(
+        FedAvg(), config | {"robust-exclude-nodes": "", "robust-readmit": "101, 103"}
+    )
     run_strategy(without_exclusions, make_grid(), rounds=2)
     assert len(without_exclusions.audit[0].weights) == 7
     assert list(list_kept_rounds(tmp_path / "flower.safetensors")) == [0, 1, 2]
@@ -277,7 +279,7 @@ def test_spent_privacy_never_goes_back(tmp_path):
     assert train_and_count_releases("run-from-1", 3, exclude_nodes=[102]) == 5
     assert "run-from-1 continues this run" in invoke_cli("rewind", tmp_path / "run", "--round", 0).output
     invoke_cli("rewind", tmp_path / "run-from-1", "--round", 0, "--to", tmp_path / "third")
-    assert train_and_count_releases("third", 2) == 7
+    assert train_and_count_releases("third", 2, readmit=[102]) == 7
     (tmp_path / "third/flower.safetensors").unlink()
     with pytest.warns(UserWarning, match="the one before it"):
         assert "too little epsilon" in invoke_cli("rewind", tmp_path / "third", "--round", 0).output

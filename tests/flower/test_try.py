@@ -14,12 +14,14 @@ from types import SimpleNamespace
 import pytest
 from flwr.serverapp.strategy import Strategy
 
-from byzflow.errors import BrokenPlugin, NoPrivacy
+from byzflow.errors import BrokenPlugin, FederationError, NoPrivacy
+from byzflow_flower import LocalGrid
 from byzflow_flower.cli.new_app import write_app
 from byzflow_flower.cli.page import save_page
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
 from byzflow_flower.cli.table import format_result, write_verdict
 from byzflow_flower.cli.try_app import PLAIN, _parse_run_config, _run_trial, load_app
+from tests.flower.audit_files import read_audits
 from tests.flower.commands import invoke_try
 from tests.flower.private_strategies import needs_accountant
 from tests.flower.unprotected_app import app_folder as app_folder
@@ -415,6 +417,25 @@ def test_loss_selection_is_refused_for_an_app_without_a_loss(app_folder: Path, e
     result = invoke_try(str(app_folder), "--aggregator", "loss_selection", *ONE_SHORT_RUN)
     assert result.exit_code != 0
     assert message in result.stderr
+
+
+@pytest.mark.slow
+def test_the_resumed_template_keeps_a_partition_out_until_it_is_readmitted(app_folder: Path, tmp_path: Path) -> None:
+    (tmp_path / "new").mkdir()
+    write_app("tried-app", tmp_path / "new")
+    outputs = {"robust-checkpoint": str(tmp_path / "run"), "audit-file": str(tmp_path / "audit.jsonl")}
+
+    def count_nodes(rounds: int, keys: str) -> int:
+        """Each simulation has new node ids."""
+        app = load_app(tmp_path / "new" / "tried-app", f"num-server-rounds={rounds} local-epochs=1 {keys}")
+        grid = LocalGrid(dict.fromkeys(range(10 * rounds, 10 * rounds + 5), app.client), run_config=app.config)
+        app.server(grid, SimpleNamespace(run_config={**app.config, **outputs}))
+        return len([audit for audit in read_audits(tmp_path / "audit.jsonl") if audit.step == "train"][-1].weights)
+
+    assert count_nodes(1, "excluded-partitions='3'") == count_nodes(2, "excluded-partitions='3'") == 4
+    with pytest.raises(FederationError, match='robust-readmit="23"'):
+        count_nodes(3, "")
+    assert count_nodes(3, 'robust-readmit="23"') == 5
 
 
 @pytest.mark.slow

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -12,6 +14,9 @@ from flwr.serverapp.strategy import FedAvg
 
 from benchmarks.accuracy.sending_grid import SendingGrid
 from byzflow.aggregation.state import read_state_file, save_state
+from byzflow.checkpoints import run_folder
+from byzflow.contributions import load_contributions, remove_from_checkpoint
+from byzflow.errors import CheckpointError, FederationError, NotWritten
 from byzflow_flower import ClientLoss, Robust, mods
 from tests.flower.commands import invoke_cli
 from tests.flower.federation import (
@@ -52,6 +57,15 @@ def withdraw(folder, site, *options):
     return json.loads(invoke_cli("rewind", folder, "--without", site, "--json", *options).stdout)
 
 
+def delete_files(result):
+    for file in result["files"]:
+        os.remove(file)
+
+
+def find_text(folder, text):
+    return [file for file in folder.rglob("*") if file.is_file() and text.encode() in file.read_bytes()]
+
+
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("audit", [True, False])
 def test_the_new_folder_ends_as_a_run_that_a_late_site_never_joined(audit, tmp_path):
@@ -82,12 +96,122 @@ def test_an_update_without_weight_counts_and_the_files_of_earlier_rollbacks_are_
     assert "000000.safetensors" not in output
 
 
-def test_a_site_that_was_only_rejected_needs_no_rollback(tmp_path):
-    train(tmp_path / "run", make_grid(7, {5: make_client(mods=[mods.nan])}), 2)
+@pytest.mark.medium
+def test_a_site_that_was_only_rejected_costs_no_round_and_leaves_no_record(tmp_path):
+    grid = make_grid(7, {5: make_client(mods=[mods.nan])})
+    train(tmp_path / "run", grid, 2)
     result = withdraw(tmp_path / "run", "node 105")
-    assert (result["counted_round"], result["folder"], result["needs_new_run"]) == (None, None, False)
-    assert str(tmp_path / "run" / "flower.safetensors") in result["files"]  # it has the rejections
+    assert (result["counted_round"], result["round"], result["needs_new_run"]) == (None, 2, False)
     assert not any("global_model" in file for file in result["files"])
+    delete_files(result)
+    assert find_text(tmp_path, "Leeds") == []
+    with pytest.raises(FederationError, match=r"exclude_nodes=\[105\]"):
+        train(result["folder"], grid, 3)
+    resumed = train(result["folder"], grid, 3, exclude_nodes=[LEEDS], node_names={})
+    expected = train(tmp_path / "other", grid, 3)
+    np.testing.assert_equal(to_numpy(resumed.arrays), to_numpy(expected.arrays))
+    assert invoke_cli("rewind", result["folder"], "--round", 1).exit_code == 0
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("options", [{"contributions": True}, {"trusted_nodes": [LEEDS]}])
+def test_the_rounds_before_a_site_joined_keep_no_name_of_it(options, tmp_path):
+    train(tmp_path / "run", GridWithSchedule({LEEDS: [3]}), 3, **options)
+    result = withdraw(tmp_path / "run", "Leeds")
+    delete_files(result)
+    assert (result["round"], find_text(tmp_path, "Leeds")) == (2, [])
+    assert Path(result["folder"], "flower.safetensors").is_file()
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("order", ["at once", "on the new folder", "on the old folder"])
+def test_two_sites_withdraw(order, tmp_path):
+    train(tmp_path / "run", GridWithSchedule({LEEDS: range(3, 99), 106: range(5, 99)}))
+    if order == "at once":
+        result = withdraw(tmp_path / "run", "106", "--without", "Leeds")
+    else:
+        first = withdraw(tmp_path / "run", "Leeds", "--to", tmp_path / "first")
+        if order == "on the old folder":
+            output = invoke_cli("rewind", tmp_path / "run", "--without", "106", "--json")
+            assert "first excludes node 105" in output.stderr
+            assert sorted(json.loads(output.stdout)["exclude_nodes"]) == ["105", "106"]
+            return
+        result = withdraw(first["folder"], "106")
+    assert (result["round"], sorted(result["exclude_nodes"])) == (2, ["105", "106"])
+    assert str(tmp_path / "run" / "global_model.safetensors") in result["files"]
+    delete_files(result)
+    resumed = train(result["folder"], make_grid(7), exclude_nodes=[LEEDS, 106])
+    expected = train(tmp_path / "other", GridWithSchedule({LEEDS: (), 106: ()}))
+    np.testing.assert_equal(to_numpy(resumed.arrays), to_numpy(expected.arrays))
+
+
+@pytest.mark.medium
+def test_a_second_withdrawal_lists_the_rounds_that_the_first_has_left(tmp_path):
+    train(tmp_path / "run", GridWithSchedule({LEEDS: [3]}), 3)
+    first = withdraw(tmp_path / "run", "Leeds", "--to", tmp_path / "elsewhere" / "run")
+    delete_files(first)
+    delete_files(withdraw(first["folder"], "101"))
+    assert [file.name for file in (tmp_path / "run").rglob("*.safetensors")] == ["000000.safetensors"]
+
+
+def train_with_room_for_two_checkpoints(folder, monkeypatch, **options):
+    """Leeds joins in round 3, so no checkpoint knows it, but the model file has its updates."""
+    save_state = run_folder.files.save_state
+
+    def save_while_there_is_room(path, state):
+        if state["rounds"] > 2:
+            raise NotWritten("No space left on device")
+        save_state(path, state)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(run_folder.files, "save_state", save_while_there_is_room)
+        train(folder, GridWithSchedule({LEEDS: range(3, 99)}), 4, **options)
+
+
+@pytest.mark.medium
+def test_a_model_file_with_unsaved_rounds_is_listed_and_no_share_is_removed(tmp_path, monkeypatch):
+    folder = tmp_path / "run"
+    train_with_room_for_two_checkpoints(folder, monkeypatch, contributions=True, audit_file=tmp_path / "audit.jsonl")
+    with pytest.raises(CheckpointError, match=r"round 2, and global_model\.safetensors"):
+        remove_from_checkpoint(folder, [101], tmp_path / "removed")
+    with pytest.raises(CheckpointError, match=r"round 2, and global_model\.safetensors"):
+        load_contributions(folder)
+    result = withdraw(folder, "Leeds")
+    assert (result["counted_round"], result["round"]) == (3, 2)
+    assert str(folder / "global_model.safetensors") in result["files"]
+    train(folder, GridWithSchedule({LEEDS: ()}), 3, contributions=True)  # it keeps that file under another name
+    assert str(folder / "global_model-earlier.safetensors") in withdraw(folder, "101")["files"]
+
+
+@pytest.mark.medium
+def test_the_outputs_of_all_starts_are_listed_and_no_file_of_the_user(tmp_path):
+    own_files = ["global_model.safetensors", "global_model-round-1.safetensors", "notes.txt", "first.html"]
+    own_files += ["second-earlier.jsonl", "first-final.jsonl", "board/events.out.tfevents.1.host.1.0"]
+    (tmp_path / "board").mkdir()
+    for name in own_files:
+        (tmp_path / name).write_text("the user's own")
+    train(tmp_path, make_grid(7), 1, audit_file=tmp_path / "first.jsonl", tensorboard_dir=tmp_path / "board")
+    shutil.copy(tmp_path / "first.jsonl", tmp_path / "first-earlier-2.jsonl")
+    (tmp_path / "second.jsonl").symlink_to("target.jsonl")
+    train(tmp_path, make_grid(7), 2, audit_file=tmp_path / "second.jsonl")
+    (tmp_path / "clean").mkdir()
+    (tmp_path / "clean" / "latest").symlink_to(tmp_path)
+    delete_files(withdraw(tmp_path, "Leeds", "--to", tmp_path / "clean" / "run"))
+    shutil.rmtree(tmp_path / "clean")
+    left = {str(file.relative_to(tmp_path)) for file in tmp_path.rglob("*") if file.is_file()}
+    kept = {"global_model-earlier.safetensors", "flower.safetensors.kept/000000.safetensors"}
+    assert left - {".flower.safetensors.lock"} == {*own_files[1:], *kept}
+
+
+@pytest.mark.medium
+def test_a_run_that_began_in_the_same_second_is_another_run(tmp_path):
+    for name in ("run", "pilot"):
+        train(tmp_path / name, make_grid(7), 1)
+    first, second = (
+        read_state_file(run_folder.list_kept_rounds(file)[0]) for file in tmp_path.glob("*/flower.safetensors")
+    )
+    assert first["notes"] | {"time": ""} != second["notes"] | {"time": ""}
+    assert not any("pilot" in file for file in withdraw(tmp_path / "run", "Leeds")["files"])
 
 
 @pytest.mark.medium
@@ -130,7 +254,7 @@ def test_an_unknown_site_and_a_given_round_are_refused(tmp_path):
         ("--without", "Leds"): "Leeds",
         ("--without", "Leeds", "--round", 0): "--round 0",
         ("--json",): "--without",
-        ("--without", "101", "--without", "Leeds"): "one site",
+        ("--without", "101", "--without", "Leds"): "Leds",
     }
     for options, text in cases.items():
         result = invoke_cli("rewind", tmp_path / "run", *options)

@@ -56,6 +56,8 @@ class Deployment:
     pending : set while the nodes must first agree on that description, see `description_agreement`.
     keep_checkpoints : whether the server keeps earlier checkpoints, for `byzflow rewind`.
     rounds_file : the file of the server's reports, from which that command takes the verdict.
+    monitors : those of `metrics.monitors`, whose files that command lists.
+    readmit : the workers that count again, although the server's checkpoint excludes them.
     staleness : for how many further rounds of its receiver a peer's model counts; 0 for synchronous rounds.
     start_wait : the least number of seconds for which the first round waits for the nodes beyond its quorum.
     """
@@ -77,6 +79,8 @@ class Deployment:
     pending: Pending | None = None
     keep_checkpoints: bool = field(default=False, kw_only=True)
     rounds_file: str | None = field(default=None, kw_only=True)
+    monitors: tuple[str, ...] = field(default=(), kw_only=True)
+    readmit: tuple[NodeId, ...] = field(default=(), kw_only=True)
     staleness: int = field(default=0, kw_only=True)
     start_wait: float = field(default=0.0, kw_only=True)
 

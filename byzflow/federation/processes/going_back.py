@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.aggregation.monitor import suspects
-from byzflow.checkpoints.run_folder import NOTES, find_free_name, make_notes
+from byzflow.checkpoints.exclusions import EXCLUDED, check_exclusions, check_readmit, describe_exclusions
+from byzflow.checkpoints.run_folder import NOTES, find_free_name, make_notes, read_exclusions
 from byzflow.common.files.output_files import copy_mode, replace_file
 from byzflow.common.text.name_lists import node_sort_key
 from byzflow.errors import NotWritten
@@ -18,7 +19,7 @@ from byzflow.federation.round_report import RoundReport
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.runtime.run_saver import RunSaver
 from byzflow.verdicts.conversion import convert_record
-from byzflow.verdicts.rounds import name_node
+from byzflow.verdicts.rounds import NODE, name_node
 
 
 class GoingBack:
@@ -29,6 +30,17 @@ class GoingBack:
         self._saver = saver
         self._folder = saver.folder
         self._names = {node: name for name, node in deployment.map_key_names_to_ids().items()}
+        self._excluded = list(map(str, sorted(deployment.run.set_aside, key=node_sort_key)))
+        check_readmit(deployment.readmit, deployment.run.set_aside)
+        if self._folder is not None and self._folder.keeps_rounds:
+            monitors = (monitor.partition(":") for monitor in deployment.monitors)
+            boards = [folder for kind, _, folder in monitors if kind == "tensorboard"]
+            self._folder.outputs = list(filter(None, (deployment.rounds_file, deployment.checkpoint.model, *boards)))
+
+    def check_exclusions(self, saved: Mapping[str, Any]) -> None:
+        """Raise FederationError if a worker that the checkpoint excludes would count again unasked."""
+        readmit = list(map(str, self._deployment.readmit))
+        check_exclusions(self._deployment.checkpoint.file, read_exclusions(saved), self._excluded, readmit, {}, NODE)
 
     @property
     def _abandoned(self) -> tuple[int, ...]:
@@ -56,9 +68,10 @@ class GoingBack:
         return kept
 
     def make_notes(self, rounds: int, memory: Mapping[str, Any], weights: Mapping[Any, float]) -> dict[str, Any]:
-        """Return the notes of a kept checkpoint; {} if none is kept. `weights` are those of its last round."""
+        """Return a checkpoint's exclusions, and its notes if it is kept. `weights` are those of its last round."""
+        exclusions = {EXCLUDED: describe_exclusions(self._excluded, {})}
         if self._folder is None or not self._folder.keeps_rounds:
-            return {}
+            return exclusions
         run = self._deployment.run
         nodes = suspects.list_suspects(
             memory.get(suspects.STATE_KEY, {}), run.contributors - run.set_aside - run.trusted
@@ -72,7 +85,7 @@ class GoingBack:
         notes = make_notes(named, self._deployment.rounds_file, history)
         if (model_file := self._deployment.checkpoint.model) is not None:
             notes[NOTES]["model_file"] = str(Path(model_file).absolute())
-        return notes
+        return notes | exclusions
 
     def record_members(self, number: int, linked: Collection[Any] = (), counted: Collection[Any] = ()) -> None:
         """Note the workers of a round, from 1, and those whose update or buffers enter its step."""

@@ -452,6 +452,7 @@ class Server(NodeProcess):
             return 0
         file = self.deployment.checkpoint.file
         with memory.as_checkpoint_error(file):
+            self._going_back.check_exclusions(saved)
             self.model.load_state(saved["server"])
             self.aggregator.state = self._saver.restore_memory(saved["memory"])
         self._lacks_evaluation = bool(saved.get(IS_RUNNING))

@@ -69,7 +69,12 @@ class StoredHistory:
             log.warning("%s: the run continues, but has no metrics of its first %d rounds", problem, len(lost))
         elif lost:
             log.warning("%s is cut short, and lacks the metrics of rounds %d to %d", path, lost[0] + 1, lost.stop)
-        return rows + [[round, 0.0, None, {}, [], ""] for round in lost]
+        return rows + make_empty_rows(lost)
+
+
+def make_empty_rows(rounds: range) -> list[Row]:
+    """Return stored reports that have only their numbers."""
+    return [(round, 0.0, None, {}, [], "") for round in rounds]
 
 
 def _read_whole_rows(lines: Sequence[bytes]) -> list[Any]:

@@ -15,6 +15,7 @@ from typing import Any, ClassVar
 import msgspec
 
 import byzflow
+from byzflow.checkpoints.outputs import EVENTS_SUFFIX
 from byzflow.common.attributes import StoredPart
 from byzflow.common.files.output_files import prepare_audit_file
 from byzflow.errors import ByzflowError, sanitize_line
@@ -135,6 +136,9 @@ class AuditTrail(StoredPart):
     def latest(self) -> RoundAudit:
         """The last round of training. A checkpoint ends with one."""
         return (self.training or self.restored)[-1]
+
+    def list_outputs(self) -> list[str | Path]:
+        return list(filter(None, (self._file, self._board and self._board.get_logdir())))
 
     def restore(self, lines: Sequence[bytes], checkpoint: Path) -> None:
         """Continue after the audits of a checkpoint, and let the file have each of them once."""
@@ -336,4 +340,4 @@ def _open_tensorboard(folder: str | Path) -> Any:
         from torch.utils.tensorboard import SummaryWriter
     except ImportError:
         raise ByzflowError("tensorboard_dir needs TensorBoard: pip install tensorboard") from None
-    return SummaryWriter(str(folder))
+    return SummaryWriter(str(folder), filename_suffix=EVENTS_SUFFIX)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from logging import getLogger
 from pathlib import Path
 from typing import Any
@@ -14,13 +13,12 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from byzflow.aggregation.state import as_checkpoint_error, has_checkpoint
-from byzflow.checkpoints.global_model import GLOBAL_MODEL_FILE, encode_global_model
-from byzflow.checkpoints.run_folder import ACCOUNTANT, DISCARDED, FLOWER_FILE, RunFolder, WarnOnce
+from byzflow.checkpoints import global_model
+from byzflow.checkpoints.exclusions import EXCLUDED
+from byzflow.checkpoints.run_folder import ACCOUNTANT, DISCARDED, FLOWER_FILE, RunFolder, WarnOnce, read_exclusions
 from byzflow.common.arrays.partial_state import FROZEN_KEY
 from byzflow.common.files.output_files import keep_earlier_result, replace_file
 from byzflow.errors import CheckpointError, FederationError, NotWritten
-from byzflow.verdicts.recovery import format_exclusion
-from byzflow.verdicts.rounds import FLOWER
 from byzflow_flower.arrays.npy import encode_array
 from byzflow_flower.robust.nodes.sizes import NodeSizes
 from byzflow_flower.robust.run import RobustRun, Wrapper
@@ -33,8 +31,6 @@ from byzflow_flower.upgrade import upgrade_checkpoint
 
 logger = getLogger("flwr")  # Flower's own
 Evaluate = Callable[[int, ArrayRecord], MetricRecord | None]
-
-EARLIER_MODEL = "earlier_model_sha256"  # of the model file, when the checkpoint was written
 
 
 def prepare_checkpoint_file(folder: str | Path) -> Path:
@@ -51,18 +47,13 @@ class _ModelFile:
     """The model beside a checkpoint. A file of that name is kept unless it has the model of the saved run."""
 
     def __init__(self, checkpoint: Path, saved: Mapping[str, Any]) -> None:
-        self._path = checkpoint.with_name(GLOBAL_MODEL_FILE)
-        self.sha256 = ""  # of the file, if it is this run's
-        with suppress(OSError):
-            content = self._path.read_bytes()
-            sha256 = hashlib.sha256(content).hexdigest()
-            # After a kill between the two writes, the file has the round before the checkpoint's.
-            if sha256 == saved.get(EARLIER_MODEL) or (saved and content == encode_global_model(saved["model"])):
-                self.sha256 = sha256
+        self._path = checkpoint.with_name(global_model.GLOBAL_MODEL_FILE)
+        sha256 = global_model.hash_file(self._path)
+        self.sha256 = sha256 if saved and global_model.is_saved_model(sha256, saved) else ""  # if it is this run's
 
     def write(self, arrays: Mapping[str, Any]) -> None:
         """Raises NotWritten."""
-        content = encode_global_model(arrays)
+        content = global_model.encode_global_model(arrays)
         try:
             if not self.sha256 and self._path.is_file():
                 keep_earlier_result(self._path)
@@ -121,12 +112,12 @@ class ResumableRun(Strategy):
         else:
             logger.info("Each round is saved to %s", self.file)
         self._model_file = _ModelFile(self.file, saved)
+        if folder.keeps_rounds:
+            folder.outputs = self._trail.list_outputs()
+            self._trail.suspect_history = folder.suspects
         self._lacks_first_save = folder.begin()
         self.finished = folder.resumed_rounds
         self._trail.abandoned = folder.abandoned
-        if folder.keeps_rounds or run.receiver.contributions:  # a new folder needs the exclusions
-            self._trail.suspect_history = folder.suspects
-        self._warn_of_readmitted_nodes()
 
     def _restore(self, saved: Mapping[str, Any]) -> None:
         with as_checkpoint_error(self.file):
@@ -140,20 +131,9 @@ class ResumableRun(Strategy):
             self._run.aggregator.model.infinite = saved.get("infinite")
             self._restore_strategies()
             self._run.nodes.set_state(saved["kept"]["nodes"])
-            self._run.load_state(saved["kept"]["memory"], self.file)
+            self._run.load_state(saved["kept"]["memory"] | {EXCLUDED: read_exclusions(saved)}, self.file)
             if self._noise is not None:
                 self._noise.restore_accountant(saved[ACCOUNTANT], self.file)
-
-    def _warn_of_readmitted_nodes(self) -> None:
-        """Warn if `exclude_nodes` lacks a node that the saved run excluded, or that its rollback was to exclude."""
-        ids = list(map(str, self._trail.set_aside))
-        readmitted = [node for node in self._folder.suspects.excluded if node not in ids]
-        if readmitted:
-            logger.warning(
-                "the checkpoint records an exclusion of node %s, which now trains again. If that is not intended, stop "
-                "the run and pass %s",
-                *(", ".join(readmitted), format_exclusion([*ids, *readmitted], FLOWER)),
-            )
 
     def prepare_call(self, call: StartCall) -> None:
         """Take the number of rounds from a call of `start`, and let its evaluation skip the finished ones."""
@@ -269,14 +249,18 @@ class ResumableRun(Strategy):
     def _save_round(self, server_round: int) -> None:
         """Write the checkpoint, and then the model. A failure is a warning, unless it loses spent privacy."""
         arrays = {name: array.numpy() for name, array in self.model.items()}
+        memory = self._run.collect_state()
         state = {
+            EXCLUDED: memory.pop(EXCLUDED, {}),
             "rounds": server_round,
             "model": arrays,
             "strategy": {str(index): state.collect_changes() for index, state in enumerate(self._states)},
-            "kept": {"nodes": self._run.nodes.get_state(), "memory": self._run.collect_state()},
+            "kept": {"nodes": self._run.nodes.get_state(), "memory": memory},
             ACCOUNTANT: None if self._noise is None else self._noise.dump_accountant(),
-            EARLIER_MODEL: self._model_file.sha256,
+            global_model.EARLIER_MODEL: self._model_file.sha256,
         }
+        if not server_round:  # this run has written no model yet
+            state[global_model.OTHER_MODELS] = dict.fromkeys(global_model.hash_model_files(self.file).values())
         if checksums := self._run.aggregator.frozen_checksums:
             state["metadata"] = {FROZEN_KEY: checksums}
         if infinite := self._run.aggregator.model.infinite:

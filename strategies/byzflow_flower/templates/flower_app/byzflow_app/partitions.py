@@ -10,9 +10,13 @@ from byzflow.errors import SpecError
 TIMEOUT_S = 300
 
 
+def list_partitions(config: dict, key: str) -> list[str]:
+    return str(config[key]).replace(",", " ").split()
+
+
 def find_nodes(grid: Grid, config: dict, key: str) -> list[int]:
     """Return the ids for a setting such as "8, 9". A client can claim any partition, so deploy with registered ids."""
-    wanted = str(config[key]).replace(",", " ").split()
+    wanted = list_partitions(config, key)
     nodes: dict[str, int] = {}
     asked: set[int] = set()
     deadline = time.monotonic() + TIMEOUT_S

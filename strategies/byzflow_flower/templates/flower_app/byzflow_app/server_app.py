@@ -11,7 +11,7 @@ from torch.nn.functional import cross_entropy
 
 from byzflow import ValidationLoss
 from byzflow.errors import SpecError
-from byzflow_app.partitions import find_nodes
+from byzflow_app.partitions import find_nodes, list_partitions
 from byzflow_app.task import Net, load_held_out, load_public_validation, test, with_trigger
 from byzflow_flower import ClientLoss, Robust
 
@@ -29,12 +29,15 @@ def main(grid: Grid, context: Context) -> None:
         loss = ClientLoss(validators, metric="eval_loss")
     elif config["validate"]:  # the clients' own training loss, on samples like their pooled data
         loss = ValidationLoss(Net(), load_validation(config["validation-file"]), cross_entropy)
+    excluded = find_nodes(grid, config, "excluded-partitions")
+    names = [f"partition {partition}" for partition in list_partitions(config, "excluded-partitions")]
     strategy = Robust.from_run_config(
         FedAvg(fraction_evaluate=config["fraction-evaluate"]),
         config,
         server_loss=loss,
         trusted_nodes=find_nodes(grid, config, "trusted-partitions"),
-        exclude_nodes=find_nodes(grid, config, "excluded-partitions"),
+        exclude_nodes=excluded,
+        node_names=dict(zip(excluded, names, strict=True)) or None,  # a checkpoint finds their new ids by these
     )
     strategy.start(
         grid=grid,
