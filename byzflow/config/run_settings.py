@@ -18,7 +18,7 @@ LOCAL_KEYS = (
     *("federation.name", "federation.rounds", "federation.deadline", "federation.grace", "federation.patience"),
     *("federation.lockstep", "nodes.addresses", "nodes.backend", "nodes.workers", "nodes.max_restarts"),
     *("data.person", "data.split", "data.test_files"),  # a resumed run keeps these, or is refused
-    *("data.root", "training.device", *OUTPUT_KEYS),
+    *("data.root", "training.device", "federation.readmit", *OUTPUT_KEYS),
 )
 SPLIT_ARRAYS = ("train_x", "train_y", "test_x", "test_y", "groups", "test_groups")
 DIGEST_LENGTH = 16
