@@ -24,7 +24,9 @@ pytestmark = [
 ]
 
 # Breaks that stay, each with its reason. `*` stands for any text.
-ACCEPTED: dict[str, str] = {}
+ACCEPTED: dict[str, str] = {
+    "byzflow.config.config.Config(federation): its default was FederationSection(*": "shows readmit too",
+}
 
 
 @pytest.fixture(scope="module")

@@ -5,6 +5,7 @@ from pathlib import Path
 from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 import byzflow
+from byzflow.errors import FederationError
 from byzflow_flower import Robust
 
 from . import flower_tools
@@ -46,6 +47,17 @@ def rewound_run_resumes_without_the_attacker():
 def kept_round_can_be_chosen():
     read_output("rewind", "run", "--round", "56", "--to", "other")
     return resume("other", exclude_nodes=[5])
+
+
+@program
+def resume_needs_each_exclusion_or_readmit():
+    flower_tools.start(make_strategy("excluding", exclude_nodes=[1]), rounds=1)
+    try:
+        flower_tools.start(make_strategy("excluding"), rounds=2)
+    except FederationError as error:
+        refusal = str(error)
+    model = flower_tools.train(make_strategy("excluding", readmit=[1]), rounds=2)
+    return {"names readmit": "readmit=[1]" in refusal, "model": model}
 
 
 @program
