@@ -58,6 +58,7 @@ class Deployment:
     rounds_file : the file of the server's reports, from which that command takes the verdict.
     staleness : for how many further rounds of its receiver a peer's model counts; 0 for synchronous rounds.
     start_wait : the least number of seconds for which the first round waits for the nodes beyond its quorum.
+    units : the `Basis.units` of a table that all nodes read.
     """
 
     run: Run
@@ -79,6 +80,7 @@ class Deployment:
     rounds_file: str | None = field(default=None, kw_only=True)
     staleness: int = field(default=0, kw_only=True)
     start_wait: float = field(default=0.0, kw_only=True)
+    units: tuple[str, ...] = field(default=(), kw_only=True)
 
     def get_node_url(self, node: NodeId) -> str:
         """Return the URL at which others reach a node. Raises FederationError if host or port is not given."""
