@@ -18,6 +18,13 @@ from byzflow.aggregation.declared_sizes import check_sizes
 from byzflow.config.config import Config
 from byzflow.config.data import SERVER, VALIDATION, Pair, load_with_holdouts
 from byzflow.config.inputs import find_moments, make_augmentation, standardize_data
+from byzflow.config.node_keys.attack_names import (
+    LABEL_FLIP,
+    TRAINING_ATTACKS,
+    get_attack,
+    list_data_nodes,
+    parse_poisoning_attack,
+)
 from byzflow.config.own_code import import_attribute
 from byzflow.config.resolved import Resolved
 from byzflow.config.run_settings import compute_data_digest
@@ -25,7 +32,7 @@ from byzflow.config.tasks import check_default_f, has_site_metrics, make_site_na
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import DataError, SpecError, format_error
 from byzflow.federation.linear_node import LinearNode
-from byzflow.federation.nodes import AttackNode, LearnerNode, PoisonedNode
+from byzflow.federation.nodes import AttackNode, LearnerNode, PoisonedNode, attach_site_validation
 from byzflow.federation.poisoning_node import PoisoningNode
 from byzflow.federation.runtime.members import INLINE
 from byzflow.federation.runtime.validation import check_gossip_attack
@@ -52,10 +59,6 @@ PASSED_KEYS = ("worker_momentum", "batch_size", "server_lr", "server_momentum", 
 """The keys of `[training]` that `LearnerNode` takes as they are, beside those of `OptimizerStep`."""
 MAX_SIZE_RATIO = 10
 MAX_SHOWN_FILES = 30
-LABEL_FLIP = "label_flip"
-"""The attack of nodes that train on wrong labels."""
-TRAINING_ATTACKS = frozenset({LABEL_FLIP, "none"})
-"""The values of `attack.name` that are not operators: the nodes train, and send their true result."""
 
 
 @dataclass(frozen=True)
@@ -85,12 +88,12 @@ class Learners:
         """Load and divide the data, and check the settings of the nodes. Only the makers move a model to its device."""
         config = resolved.config
         attacks = _assign_attacks(resolved)
-        split, holdouts = load_with_holdouts(config, resolved.description)
+        split, holdouts, held_groups = load_with_holdouts(config, resolved.description)
         digest = "" if config.federation.checkpoint is None else compute_data_digest(config, split, holdouts)
         moments = find_moments(config, split)
         if moments is not None:
             split, holdouts = standardize_data(split, holdouts, moments)
-        data_nodes = list_data_nodes(resolved)
+        data_nodes = list_data_nodes(config)
         if resolved.description is None:  # a resumed run keeps its nodes
             _check_one_file_per_node(split, len(data_nodes))
         parts = _partition_samples(config, split, data_nodes)
@@ -130,6 +133,8 @@ class Learners:
             if by_site:
                 settings[node]["site_test"] = select_site_test_data(split, part, test) if test_rows is None else test
                 settings[node]["min_site_rows"] = config.data.min_rows or MIN_ROWS
+                own_rows = _select_site_validation(resolved, split, part, validation, held_groups)
+                settings[node]["site_validation"] = own_rows
             if config.model.own_start:
                 settings[node]["learner"] = _build_own_model(config, split, node, module)
         if len(split.train_y):  # a server may have no samples
@@ -184,7 +189,7 @@ class Learners:
             raise SpecError("nodes.sizes: no node knows the others' data: list the numbers, such as [600, 100, 40]")
         if isinstance(sizes, tuple) and len(sizes) != config.nodes.count:
             raise SpecError(f"nodes.sizes: needs one number for each of {config.nodes.count} nodes, got {len(sizes)}")
-        by_node: Mapping[int, float]
+        by_node: Mapping[Any, float]
         if isinstance(sizes, str):  # no numbers are listed, so the nodes' samples are counted
             by_node = self.samples
         elif isinstance(sizes, dict):
@@ -255,6 +260,18 @@ def _collect_training_settings(resolved: Resolved, split: Split, moments: Moment
     return settings
 
 
+def _select_site_validation(
+    resolved: Resolved, split: Split, part: Any, validation: Pair | None, held_groups: Mapping[str, torch.Tensor]
+) -> Pair | None:
+    """Return the validation rows that come from the sites of a node; None if it reports no score on any."""
+    if validation is None or resolved.config.data.partition == OWN:
+        return validation
+    if split.groups is None or not resolved.chooses_round:
+        return None
+    rows = torch.isin(held_groups[VALIDATION], split.groups[part].unique())
+    return validation[0][rows], validation[1][rows]
+
+
 def _select_server_data(resolved: Resolved, split: Split, holdouts: Mapping[str, Pair]) -> Pair | None:
     """Return the server's own samples; None if it has none, or the aggregator does not use them.
 
@@ -266,35 +283,6 @@ def _select_server_data(resolved: Resolved, split: Split, holdouts: Mapping[str,
     if share is not None and not len(holdouts[SERVER][1]):
         raise SpecError(f"data.server_share: {share:g} of {len(split.train_y):,} samples is none: raise it")
     return holdouts[SERVER]
-
-
-def list_data_nodes(resolved: Resolved) -> list[int]:
-    """Return the nodes that share the data: all but the attackers that only see the honest vectors."""
-    nodes = range(resolved.config.nodes.count)
-    attacks = _assign_attacks(resolved)
-    if resolved.config.attack.knowledge == "own":
-        return list(nodes)
-    without_data = {node for node, attack in attacks.items() if not needs_own_data(attack)}
-    return [node for node in nodes if node not in without_data]
-
-
-def needs_own_data(attack: str) -> bool:
-    """Return whether the nodes of an attack train, also if they see the honest vectors.
-
-    That holds for label flipping, "none", poisoning, and attacks that need a local model.
-    """
-    if attack in TRAINING_ATTACKS or parse_poisoning_attack(attack) is not None:
-        return True
-    return isinstance(parse_attack(attack, own=True), LocalAttack)
-
-
-@cache
-def parse_poisoning_attack(attack: str) -> Attack | None:
-    """Return an attack that changes the training data of its nodes; None for others, and for `TRAINING_ATTACKS`."""
-    if attack in TRAINING_ATTACKS:
-        return None
-    operator = parse_attack(attack, own=True)
-    return operator if operator.poisons else None
 
 
 @cache
@@ -326,12 +314,8 @@ def _warn_of_small_sites(resolved: Resolved, sizes: list[int]) -> None:
 def _assign_attacks(resolved: Resolved) -> dict[int, str]:
     """Return the attack of each Byzantine node. All attacks of the file are checked, also if no node has them."""
     section = resolved.config.attack
-    if isinstance(section.name, str):
-        attacks = dict.fromkeys(resolved.byzantine, section.name)
-        written = {section.name}
-    else:
-        attacks = {node: section.name.get(node, "sign_flip") for node in resolved.byzantine}
-        written = set(section.name.values())
+    attacks = {node: get_attack(resolved.config, node) for node in resolved.byzantine}
+    written = {section.name} if isinstance(section.name, str) else set(section.name.values())
     knows_receiver = not resolved.star and section.knowledge == "omniscient"
     with prefix_errors("attack.name"):
         for attack in written - TRAINING_ATTACKS:
@@ -439,11 +423,11 @@ def _partition_samples(config: Config, split: Split, data_nodes: list[int]) -> d
             parts, test_parts = hold_out_people(get_people(split), parts, data.own_test, seed)
     count = config.nodes.count
     for node, shard in data.shards.items():
-        if not (0 <= node < count and 0 <= shard < len(parts)):
+        if not (0 <= node < count and shard in range(len(parts))):
             ranges = f"nodes are 0 to {count - 1}, parts 0 to {len(parts) - 1}"
             raise SpecError(f"data.shards: {ranges}: got {shard} of node {node}")
     shards = {node: data.shards.get(node, index) for index, node in enumerate(data_nodes)}
-    return {node: (parts[index], test_parts[index]) for node, index in shards.items()}
+    return {node: (parts[int(index)], test_parts[int(index)]) for node, index in shards.items()}
 
 
 def _count_local_steps(config: Config, sample_count: int) -> int | None:
@@ -454,10 +438,10 @@ def _count_local_steps(config: Config, sample_count: int) -> int | None:
     return training.local_epochs * max(1, sample_count // training.batch_size)
 
 
-def _make_honest_node(learner: nn.Module, **settings: Any) -> LearnerNode:
+def _make_honest_node(learner: nn.Module, site_validation: Pair | None = None, **settings: Any) -> LearnerNode:
     """Return an honest node, with a copy of the model."""
     node_class = LinearNode if "num_sites" in settings else LearnerNode  # only a run with a solver has that setting
-    return node_class(deepcopy(learner), **settings)
+    return attach_site_validation(node_class(deepcopy(learner), **settings), site_validation)
 
 
 def _make_attacker(attack: str, settings: Mapping[str, Any] | None, max_input: float) -> AttackNode:

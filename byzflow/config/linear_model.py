@@ -16,8 +16,15 @@ from byzflow.federation.federation import Federation, get_solver_state
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.rounds.node_context import call_node
 from byzflow.federation.rounds.schedule import Run
-from byzflow.learning.linear.coefficient_marks import mark_lines
-from byzflow.learning.linear.coefficients import Coefficients, compute_coefficients, join_arrays
+from byzflow.learning.linear.coefficient_marks import estimate_pooled_fit, list_limited_senders, mark_lines
+from byzflow.learning.linear.coefficients import (
+    EARLY,
+    MOVED,
+    Coefficients,
+    compute_coefficients,
+    join_arrays,
+    select_lines,
+)
 from byzflow.learning.linear.linear_rounds import MISSING_LEVELS
 from byzflow.learning.linear.missing_levels import name_missing_levels
 from byzflow.learning.linear_solver import State
@@ -62,8 +69,19 @@ def find_coefficients(
     with_missing = name_missing_levels(description, solver_state.get(MISSING_LEVELS, {}))
     kept, last = join_arrays(arrays), join_arrays(last_arrays)
     marks = mark_lines(description, with_missing, kept, last, run.solver, solver_state, _find_test_loss(history))
-    coefficients = compute_coefficients(arrays, description, with_missing)
-    return {name: output | {"marks": marks} for name, output in coefficients.items()}
+    coefficients = compute_coefficients(kept, description, with_missing)
+    for output in coefficients.values():
+        output["marks"] = marks
+    senders = list_limited_senders(solver_state)
+    if not senders or not {MOVED, EARLY} & {*marks.values()}:
+        return coefficients
+    names = {str(node): history[-1].site_name(node) for node in run.contributors}
+    fit = estimate_pooled_fit(last, solver_state)
+    pooled = {} if fit is None else compute_coefficients(fit, description, with_missing)
+    for name, output in coefficients.items():
+        output["limited"] = [names.get(sender, sender) for sender in senders]
+        output["pooled"] = select_lines(pooled[name], marks) if pooled else {}
+    return coefficients
 
 
 def _find_test_loss(history: Sequence[RoundReport]) -> float | None:

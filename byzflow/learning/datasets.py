@@ -33,6 +33,16 @@ from byzflow.learning.samples import MAX_CLASSES
 MAX_NUMBERS = 2**30
 
 
+@dataclass(frozen=True)
+class SiteFindings:
+    """What a comparison of the sites in a file has shown."""
+
+    units: tuple[str, ...] = ()
+    """For the verdict, each column in which a site has another unit, or widens the scale."""
+    refusal: str = ""
+    """Why no new run may train on the inferred description. It may quote a cell, so it is never stored."""
+
+
 @dataclass(frozen=True, eq=False)
 class Split:
     """Training and test data: x (samples, ...) in float32, and labels y (samples,) in int64, from 0 to classes - 1."""
@@ -58,6 +68,7 @@ class Split:
     """The description by which the samples of a file were encoded."""
     _people: NDArray[np.int64] | None = field(default=None, kw_only=True, repr=False)
     _are_groups_files: bool = field(default=False, kw_only=True, repr=False)
+    _findings: SiteFindings | None = field(default=None, kw_only=True, repr=False)
 
     @classmethod
     def of(
@@ -109,6 +120,14 @@ class Split:
 def get_people(split: Split) -> NDArray[np.int64] | None:
     """Return the person of each training sample; None unless whole people are held out."""
     return split._people
+
+
+def get_site_findings(split: Split) -> SiteFindings:
+    return split._findings or SiteFindings()
+
+
+def attach_site_findings(split: Split, findings: SiteFindings) -> Split:
+    return replace(split, _findings=findings)
 
 
 def list_site_files(split: Split) -> tuple[str, ...]:

@@ -55,7 +55,7 @@ def judge_training(rounds: Sequence[Round], has_suspects: bool, kept_round: int 
     states = _judge_model(rounds, has_suspects, kept_round)
     findings = next((round.basis["units"] for round in reversed(rounds) if "units" in round.basis), [])
     if findings:
-        step = "correct the unit and train again; or if the values are right, declare the scales in data.description"
+        step = "check the unit and the cells of that column, and train again if they are wrong"
         states["units"] = f"By the column summaries, {'; '.join(findings)}. Next: {step}."
     return states
 

@@ -20,6 +20,7 @@ from byzflow.errors import SpecError
 from tests.learning.dataset_files import write_random_mnist
 from tests.preloaded import preloaded_python
 
+DIGITS = 'data.name = "digits"'
 RED_CONFIG = """
 device: 'cpu'
 federation_id: 'quickstart-federation'
@@ -43,8 +44,16 @@ def write_config(folder: Path, text: str, name: str = "run.toml") -> Path:
     return path
 
 
-def test_an_empty_file_is_a_star_of_ten(tmp_path: Path) -> None:
-    settings = config.load(write_config(tmp_path, ""))
+@pytest.mark.parametrize(
+    ("name", "text"), [("run.toml", ""), ("run.toml", "# later\n[data]\n"), ("run.json", "{}"), ("run.yaml", "data:")]
+)
+def test_a_file_without_keys_is_refused(tmp_path: Path, name: str, text: str) -> None:
+    with pytest.raises(SpecError, match=f"{name} has no keys"):
+        config.load(write_config(tmp_path, text, name), ["federation.rounds=2"])
+
+
+def test_the_default_is_a_star_of_ten(tmp_path: Path) -> None:
+    settings = config.load(write_config(tmp_path, DIGITS))
     assert (settings.nodes.count, settings.federation.rounds, settings.aggregation.aggregator) == (10, 50, None)
     assert schemas.find_schema(settings).name == "star"
 
@@ -166,7 +175,7 @@ def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: st
     ],
 )
 def test_conflicting_settings_raise_before_anything_runs(tmp_path: Path, changes: list[str], message: str) -> None:
-    settings = config.load(write_config(tmp_path, ""), changes)
+    settings = config.load(write_config(tmp_path, DIGITS), changes)
     with pytest.raises(SpecError, match=message):
         schemas.find_schema(settings)(settings)
 
@@ -219,7 +228,7 @@ def test_honest_nodes_stay_as_many_whatever_number_is_byzantine(tmp_path: Path) 
 
 
 def test_worker_momentum_sends_gradients_without_another_momentum(tmp_path: Path) -> None:
-    settings = config.load(write_config(tmp_path, ""), ["training.worker_momentum=0.9", "nodes.byzantine=2"])
+    settings = config.load(write_config(tmp_path, DIGITS), ["training.worker_momentum=0.9", "nodes.byzantine=2"])
     federation = schemas.find_schema(settings)(settings)
     assert federation.exchange == "gradients"
     assert federation[0].learner.optimizer_step.momentum == 0
@@ -232,14 +241,14 @@ def test_worker_momentum_sends_gradients_without_another_momentum(tmp_path: Path
 
 def test_the_step_size_falls_at_milestones(tmp_path: Path) -> None:
     settings = config.load(
-        write_config(tmp_path, ""), ["training.milestones=[2, 3]", "training.lr_decay=0.1", "training.lr=1"]
+        write_config(tmp_path, DIGITS), ["training.milestones=[2, 3]", "training.lr_decay=0.1", "training.lr=1"]
     )
     resolved = Resolved(settings, "star")
     assert [compute_lr(resolved.config.training, number) for number in range(4)] == pytest.approx([1, 1, 0.1, 0.01])
 
 
 def test_no_node_trains_on_validation_data(tmp_path: Path) -> None:
-    settings = config.load(write_config(tmp_path, ""), ["data.validation=0.2", "federation.rounds=1"])
+    settings = config.load(write_config(tmp_path, DIGITS), ["data.validation=0.2", "federation.rounds=1"])
     federation = schemas.find_schema(settings)(settings)
     training_samples = sum(federation[node].learner.batches.samples for node in federation.members)
     assert (training_samples, len(federation[0].validation[1])) == (1078, 270)

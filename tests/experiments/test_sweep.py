@@ -424,7 +424,7 @@ def test_a_report_without_runs_names_the_command_that_makes_them(sweep_file: Pat
         [("of another sweep", {}, Result([], 1.0))]
     )  # as a preset of the same name has
     assert invoke_cli("report", sweep_file).stderr == first + "\n"
-    sweep_file.write_text("")
+    sweep_file.write_text("nodes.count = 4")
     for command in ("sweep", "report"):
         assert "no table [sweep]" in invoke_cli(command, sweep_file).stderr
 

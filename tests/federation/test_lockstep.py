@@ -174,7 +174,7 @@ def test_a_program_ends_with_the_run() -> None:
 
 
 def test_a_configuration_can_enable_lockstep(tmp_path: Any) -> None:
-    (tmp_path / "run.toml").write_text("")
+    (tmp_path / "run.toml").write_text('data.name = "digits"')
     changes = ["federation.lockstep=true", "nodes.count=6", "nodes.byzantine=1"]
     federation = build_federation(load(tmp_path / "run.toml", changes), "k_regular:4")
     assert federation.state.run.rounds.lockstep

@@ -225,7 +225,7 @@ def test_settings_that_need_a_file(tmp_path: Path) -> None:
         ("data.name=nowhere.csv", "data.name: there is no file"),
     ):
         with pytest.raises(SpecError, match=message):
-            load_split(config.load(write_file(tmp_path, "", "run.toml"), [override]))
+            load_split(config.load(write_file(tmp_path, "nodes.count = 4", "run.toml"), [override]))
 
 
 def test_other_data_in_the_same_file_are_another_run(tmp_path: Path) -> None:

@@ -1,23 +1,28 @@
-"""A site with another unit spoils no scale, and a class of few sites is not erased in silence."""
+"""No site spoils a scale or chooses the best round, and no class or category of the sites is erased in silence."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import random
-import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import byzflow
-from byzflow.config.build import make_plan
+from byzflow.config.build import build_federation, make_plan
 from byzflow.config.data import describe_data, load_split
+from byzflow.config.deployment import deploy
 from byzflow.config.description_file import format_description
 from byzflow.errors import SpecError
+from byzflow.federation.federation import get_kept_round
 from byzflow.federation.round_report import History
 from byzflow.learning.description.odd_sites import Moments, list_odd_classes, list_odd_units
+from byzflow.learning.trained_model import read_model_file
 from byzflow.verdicts.evaluations import ScoreGaps
+from tests.federation.loopback_nodes import make_deployment, make_processes, run_processes
+from tests.ports import free_port
 from tests.sites.site_files import invoke_with_site_config, load_site_config, write_site_csv
 from tests.sites.site_runs import SiteRun
 
@@ -39,16 +44,138 @@ def test_another_unit_is_refused_until_the_scales_are_declared(
     folder, schema = tmp_path / "data", tmp_path / "data.toml"
     files = write_glucose(folder, 18, column)
     settings = load_site_config(folder, *BY_FILE, f"data.task={task}")
-    with pytest.raises(SpecError, match=rf"site d .* column {column}.*correct the unit.*data\.description"):
-        load_split(settings)
+    with pytest.raises(SpecError, match=rf"site d .* column {column}.* 126: correct the unit.*data\.description"):
+        make_plan(settings, "star")
+    caplog.clear()
     description = describe_data(settings, [str(folder)] if is_folder else [*map(str, files)])
     assert f"in column {column}" in caplog.text
     (spec,) = [part for part in (description.label, *description.columns) if part.name == column]
-    assert (spec.centre, spec.scale) == pytest.approx((5.5, 1), abs=0.05)
-    offered = re.findall(r"if its values are right, write centre = (\S+) and scale = (\S+),", caplog.text)[0]
-    assert [*map(float, offered)] == pytest.approx([28.7, 41.3], rel=0.02)
+    assert (spec.centre, spec.scale) == pytest.approx((28.7, 41.3), rel=0.02)
     schema.write_text(format_description(description))
-    load_split(load_site_config(folder, *BY_FILE, f"data.task={task}", f"data.description={schema}"))
+    make_plan(load_site_config(folder, *BY_FILE, f"data.task={task}", f"data.description={schema}"), "star")
+
+
+def write_odd_cells(folder: Path, cell: str, odd_sites: str, rows: int = 80) -> None:
+    """Write four sites. Each fourth glucose of the odd ones is `cell`, and they have so many rows."""
+    for site in "abcd":
+        cells = [cell if site in odd_sites and row % 4 == 0 else 4 + row % 7 / 2 for row in range(80)]
+        write_site_csv(folder / f"{site}.csv", rows if site in odd_sites else 80, glucose=cells.__getitem__)
+
+
+@pytest.mark.parametrize(
+    ("cell", "sites", "rows", "names"),
+    [("-999", "d", 80, "site d"), ("20240115", "b", 5, "site b"), ("9999", "ac", 80, "site a, site c")],
+    ids=["marker", "date at a tiny site", "marker of two sites"],
+)
+def test_odd_cells_that_flatten_a_column_are_refused(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, cell: str, sites: str, rows: int, names: str
+) -> None:
+    write_odd_cells(tmp_path, cell, sites, rows)
+    with pytest.raises(SpecError, match=rf"{names} widens? the scale of column glucose .* {cell}: .*data\.missing"):
+        make_plan(load_site_config(tmp_path, *BY_FILE), "star")
+    assert cell not in caplog.text.replace(str(tmp_path), "")
+    make_plan(load_site_config(tmp_path, *BY_FILE, f"data.missing=['{cell}']"), "star")
+
+
+@pytest.mark.parametrize(
+    ("others", "widening", "is_odd"),
+    [
+        (Moments(0, 1, 5), 20.01, True),
+        (Moments(0, 1, 5), 19.99, False),
+        (Moments(0, 1, 4), 100, False),  # too few values for a scale
+        (Moments(0, 0, 5), 100, False),  # only one site gives the drug
+        (Moments(0.1, 1e-17, 5), 100, False),  # a constant, as it is rounded
+    ],
+)
+def test_one_site_may_widen_a_scale_up_to_twentyfold(others: Moments, widening: float, is_odd: bool) -> None:
+    own = Moments(0, (2 * widening**2 - 1) ** 0.5, others.rows)
+    assert [odd.spoils_scale for odd in list_odd_units({"x": {"a": others, "b": own}}, 5)] == [True] * is_odd
+
+
+def test_of_deployed_nodes_only_the_one_with_the_checkpoint_refuses_a_table(tmp_path: Path) -> None:
+    write_odd_cells(tmp_path, "-999", "d")
+    deployment = deploy(load_site_config(tmp_path, *BY_FILE), "star")
+    assert ["site d widens" in finding for finding in deployment.units] == [True]
+    deployment.node(0)  # it cannot know whether it rejoins a stored run
+    with pytest.raises(SpecError, match="site d widens"):
+        deployment.node("server")
+
+
+def test_the_verdict_of_a_simulation_names_a_site_with_a_smaller_unit(tmp_path: Path) -> None:
+    write_glucose(tmp_path / "data", 1 / 18)
+    settings = load_site_config(tmp_path / "data", *BY_FILE, f"model.file={tmp_path / 'm.safetensors'}")
+    history = build_federation(settings, "star").train(1)
+    assert "site d has a mean of 0.3" in byzflow.make_verdict(history).training["units"]
+
+
+def write_diagnoses(folder: Path, column: str, scattered: int) -> None:
+    """Write four sites of 40 rows. So many of each have a code that two people have there, and the others "none"."""
+    codes = [f"dx{row // 2}" if row < scattered else "none" for row in range(40)]
+    for site in "abcd":
+        write_site_csv(folder / f"{site}.csv", 40, **{column: codes.__getitem__})
+
+
+@pytest.mark.parametrize("column", ["diagnosis", "outcome"])
+def test_values_that_most_rows_would_lose_are_refused(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, column: str
+) -> None:
+    folder, schema = tmp_path / "data", tmp_path / "data.toml"
+    write_diagnoses(folder, column, 22)
+    settings = load_site_config(folder, *BY_FILE, "data.exclude=['ward']")
+    with pytest.raises(SpecError, match=rf"column {column}.*data\.description") as refusal:
+        make_plan(settings, "star")
+    assert "min_rows" not in f"{refusal.value} {caplog.text}"
+    assert ('data.exclude = ["ward", "diagnosis"]' in str(refusal.value)) == (column == "diagnosis")
+    schema.write_text(format_description(describe_data(settings, [str(folder)])))
+    plan = make_plan(load_site_config(folder, *BY_FILE, f"data.description={schema}"), "star")
+    assert "dx10" in plan.learners.split.description.to_json().decode()
+
+
+@pytest.mark.parametrize(("scattered", "setting"), [(20, "data.min_rows=5"), (22, "data.min_rows=9")])
+def test_half_of_the_rows_or_values_of_few_people_may_be_withheld(tmp_path: Path, scattered: int, setting: str) -> None:
+    write_diagnoses(tmp_path, "diagnosis", scattered)
+    plan = make_plan(load_site_config(tmp_path, *BY_FILE, setting), "star")
+    assert "dx" not in plan.learners.split.description.to_json().decode()
+
+
+def load_best_round_config(folder: Path, *settings: str) -> Any:
+    """Write four sites of a regression. The target of site d has the wrong sign and scale."""
+    for site in "abcd":
+        factor = -4 if site == "d" else 1
+        write_site_csv(
+            folder / "data" / f"{site}.csv",
+            80,
+            x=lambda row: row % 9 - 4,
+            outcome=lambda row, k=factor: k * (row % 9 - 4),
+        )
+    fixed = ["data.task=regression", "model.name=softmax", "model.keep=best", f"model.file={folder / 'm.safetensors'}"]
+    return load_site_config(folder / "data", *BY_FILE, *fixed, *settings)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("setting", "score"), [("aggregation.f=1", "r2"), ("data.validation=0.3", "validation")])
+def test_a_faulty_site_does_not_choose_the_best_round(tmp_path: Path, setting: str, score: str) -> None:
+    federation = build_federation(load_best_round_config(tmp_path, setting), "star")
+    pooled = federation.train(6).metric(score)
+    assert pooled[0] > pooled[-1]
+    assert get_kept_round(federation) == 6
+
+
+@pytest.mark.slow
+def test_deployed_nodes_that_share_a_table_choose_the_round_by_their_own_validation_rows(tmp_path: Path) -> None:
+    keys = "data.validation=0.3", "federation.rounds=6", "federation.quorum=4", f"server.port={free_port()}"
+    settings = load_best_round_config(tmp_path, *keys)
+    processes = make_processes(make_deployment(settings))
+    asyncio.run(run_processes(processes.values()))
+    pooled = processes["server"].history.metric("validation")
+    assert pooled[0] > pooled[-1]
+    assert read_model_file(tmp_path / "m.safetensors")[1]["rounds"] == "6"
+
+
+def test_the_best_round_of_sites_needs_their_scores(tmp_path: Path) -> None:
+    with pytest.raises(SpecError, match=r"model\.keep.*metrics\.sites = true"):
+        make_plan(load_best_round_config(tmp_path, "metrics.sites=false"), "star")
+    make_plan(load_best_round_config(tmp_path, "metrics.sites=false", "aggregation.f=0"), "star")
 
 
 def test_a_site_that_hardly_widens_a_scale_keeps_its_part_in_it(
@@ -87,7 +214,7 @@ def write_injuries(folder: Path, burns: float, rows: int = 200) -> None:
 @pytest.mark.parametrize(
     ("setting", "trust"),
     [
-        ("model.name=mlp", "federation.trusted_nodes = [2]"),
+        ("model.name=mlp", 'federation.trusted_nodes = ["d"]'),
         ("model.name=linear", "aggregation.f = 0"),
         ("federation.topology=complete", "aggregation.f = 0"),
     ],
@@ -95,7 +222,7 @@ def write_injuries(folder: Path, burns: float, rows: int = 200) -> None:
 def test_a_default_f_that_would_erase_a_class_is_refused(tmp_path: Path, setting: str, trust: str) -> None:
     write_injuries(tmp_path, 0.7)
     graph = "complete" if "topology" in setting else "star"
-    with pytest.raises(SpecError, match=r'"burn" is \d+% of the rows of d \(node 2\), and 0.0%.*Swapped') as refusal:
+    with pytest.raises(SpecError, match=r'"burn" is \d+% of the rows of d, and 0.0%.*Swapped') as refusal:
         make_plan(load_site_config(tmp_path, *BY_FILE, setting), graph)
     assert str(refusal.value).index("aggregation.f = 1") < str(refusal.value).index(trust)
     for answer in ("aggregation.f = 1", trust):

@@ -42,7 +42,7 @@ def collect_distinct_ages(x):
 def test_each_person_is_in_one_set(tmp_path, caplog, partition, seed, key):
     write_patient_tables(tmp_path, [range(40), range(30, 79), [79]])  # ten people visit two sites
     settings = f"data.partition={partition}", f"federation.seed={seed}", "data.validation=0.2"
-    split, held = load_with_holdouts(load_site_config(tmp_path, PERSON, key, *settings))
+    split, held, _ = load_with_holdouts(load_site_config(tmp_path, PERSON, key, *settings))
     train_to_metrics, validation, test = map(
         collect_distinct_ages, (split.train_x, held["validation"][0], split.test_x)
     )

@@ -261,3 +261,24 @@ def test_other_files_are_refused(metadata: dict[str, str], message: str) -> None
     )
     with pytest.raises(ByzflowError, match=message):
         load_model("other.safetensors").predict([[0.0, 0.0]])
+
+
+def test_predict_advises_no_config_key() -> None:
+    invoke_cli("run", "run.toml", federation_rounds=1)
+    Path("stray.csv").write_text("age,pulse,smoker\n70,80,no\nold,80,no")
+    Path("latin.csv").write_text("age,pulse,smoker\n70,80,né", encoding="cp1252")
+    for folder in ("empty", "mixed"):
+        Path(folder).mkdir()
+    Path("mixed/a.csv").write_text("age,pulse,smoker\n70,80,no")
+    Path("mixed/b.csv").write_text("age,pulse\n70,80")
+    cases = {
+        "stray.csv": "leave it empty",
+        "latin.csv": "--encoding",
+        "latin.csv --encoding klingon": "--encoding",
+        "empty": "another folder",
+        "mixed": "one file",
+    }
+    for arguments, advice in cases.items():
+        message = invoke_cli("predict", "model.safetensors", *arguments.split(), code=2).output
+        assert advice in message
+        assert "data." not in message

@@ -21,9 +21,9 @@ from byzflow.federation.rounds.aggregation import SOLVER_STATE
 from byzflow.learning import load_model
 from byzflow.learning.description.schema import Description, Input, Label
 from byzflow.learning.linear import robust_fit
-from byzflow.learning.linear.coefficient_marks import mark_lines
-from byzflow.learning.linear.coefficients import compute_coefficients, format_coefficients
-from byzflow.learning.linear.linear_rounds import MISSING_LEVELS, take_server_step
+from byzflow.learning.linear.coefficient_marks import estimate_pooled_fit, list_limited_senders, mark_lines
+from byzflow.learning.linear.coefficients import compute_coefficients, format_coefficients, join_arrays
+from byzflow.learning.linear.linear_rounds import MISSING_LEVELS, NEAR_POOLED, take_server_step
 from byzflow.learning.linear.missing_levels import name_missing_levels
 from byzflow.learning.linear.robust_fit import SHORT_STEP_ROUNDS, read_fit
 from byzflow.learning.linear_solver import CONVERGED, LinearSolver
@@ -87,6 +87,12 @@ def test_the_coefficients_that_the_protection_moved_are_marked(f):
     assert "c" in moved
     assert "b" not in moved
     assert abs(sites.model[2]) < 0.5 * sites.solve_pooled_fit([0, 1, 2, 3])[2]
+    assert list_limited_senders(sites.state) == ["0"]
+    stored_without_search = {key: value for key, value in sites.state.items() if key != NEAR_POOLED}
+    for state in (sites.state, stored_without_search):
+        torch.testing.assert_close(
+            estimate_pooled_fit(sites.model[None], state)[0], sites.solve_pooled_fit([0, 1, 2, 3])
+        )
 
 
 @pytest.mark.parametrize("test_loss", [0.005, None])
@@ -175,7 +181,9 @@ def test_gradients_show_the_columns_with_missing_cells(shares):
 def test_a_missing_cell_is_a_level_and_the_reference_of_a_ticked_column():
     ticked, drug = Input(name="tick", kind="word", words=("x",)), Input(name="drug", kind="word", words=("a", "b"))
     arrays = {"weight": torch.tensor([[2.0, 1.0, 4.0]]), "bias": torch.tensor([10.0])}
-    result = compute_coefficients(arrays, Description(label=REGRESSION.label, columns=(ticked, drug)), {"tick", "drug"})
+    result = compute_coefficients(
+        join_arrays(arrays), Description(label=REGRESSION.label, columns=(ticked, drug)), {"tick", "drug"}
+    )
     columns = {"tick": {"(missing)": 0, "x": 2}, "drug": {"a": 0, "b": 3, "(missing)": -1}}
     assert result == {"y": {"intercept": 11, "columns": columns}}
     result["y"]["marks"] = {"drug = b": "moved"}
@@ -184,10 +192,10 @@ def test_a_missing_cell_is_a_level_and_the_reference_of_a_ticked_column():
     assert lines[-1].startswith("moved: ")
 
 
-def write_trial_table_and_config(folder, flipped="", **sections):
+def write_trial_table_and_config(folder, flipped="", size=60, **sections):
     """A trial with a ticked column, and columns without an effect, for which an early round tests best."""
     random, rows = np.random.default_rng(1), []
-    for site in "abcd" * 60:
+    for site in "abcd" * size:
         row = {"site": site, "tick": random.choice(["x", ""]), "arm": random.choice(["drug", "placebo"])}
         row |= {f"sign {number}": f"{random.normal():.2f}" for number in range(8)}
         is_ill = random.logistic() < -1 + 1.5 * (row["tick"] == "x") + (row["arm"] == "placebo")
@@ -222,6 +230,19 @@ def test_a_trial_gets_the_pooled_coefficients_and_not_those_of_an_early_round(tm
     rows = [dict.fromkeys(columns, 0) | {"arm": "drug", "tick": tick} for tick in ("x", "")]
     ticked, empty = (math.log(yes / no) for no, yes in load_model(tmp_path / "model.safetensors").predict_proba(rows))
     assert columns["tick"]["x"] == pytest.approx(ticked - empty, abs=1e-3)
+
+
+@pytest.mark.slow
+def test_moved_log_odds_have_the_pooled_ones_beside_them_and_the_limited_site(tmp_path):
+    write_trial_table_and_config(tmp_path, "c", 300, metrics={"every": 100})
+    results = [json.loads(invoke_run(tmp_path, "--json", f"--set=aggregation.f={f}").stdout) for f in (0, 1)]
+    plain, protected = (result["coefficients"]["yes"] for result in results)
+    assert protected["limited"][0] == "c"
+    assert protected["pooled"].keys() == protected["marks"].keys()
+    assert protected["pooled"]["tick = x"] == pytest.approx(plain["columns"]["tick"]["x"], abs=0.01)
+    (line,) = [line for line in format_coefficients({"yes": protected}, False) if line.startswith("tick = x")]
+    assert f"{protected['pooled']['tick = x']:+.4g}" in line
+    assert "limited: c" in line
 
 
 @pytest.mark.slow

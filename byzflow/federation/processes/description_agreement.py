@@ -21,7 +21,7 @@ from byzflow.errors import ActorError, CutShort, DataError, FederationError, Quo
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import NodeProcess, Outcome, format_dial_hints
 from byzflow.learning.description.claims import format_claim, list_disputes, merge_claims
-from byzflow.learning.description.odd_sites import Moments, list_odd_classes, list_odd_units
+from byzflow.learning.description.odd_sites import MAX_NAMED_UNITS, Moments, list_odd_classes, list_odd_units
 from byzflow.learning.description.schema import RARE, Description, Input, Label, fold_name, fold_word, join_words
 from byzflow.learning.description.screening import FEW_PEOPLE_REASON
 from byzflow.peers.network.description_frames import MAX_BYTES, check_bytes, pack_bytes, unpack_bytes
@@ -36,7 +36,6 @@ FLUSH_S = 2.0
 HAND_OVER_S = MAX_BACKOFF_S + HANDSHAKE_TIMEOUT_S
 SEND_INTERVAL_S = 0.1  # claims that arrive together are passed on together
 MAX_CLAIM_BYTES = MAX_BYTES // 4
-MAX_NAMED_COLUMNS = 3
 MakeProcess = Callable[..., NodeProcess]
 
 
@@ -151,9 +150,8 @@ class Agreement(NodeProcess):
         for line in list_odd_classes({site: claim.label.classes for site, claim in by_site.items()}):
             self.warn(line)
         for odd in list_odd_units(_collect_moments(by_site, description)):
-            self.warn(f"{odd.finding}: check the unit")
-            if odd.spoils_scale:  # a site's claim must not end the run, so the verdict names it
-                self.basis["units"] = [*self.basis.get("units", ()), odd.finding][:MAX_NAMED_COLUMNS]
+            self.warn(f"{odd.finding}: check the unit and the cells")  # a site's claim must not end the run
+            self.basis["units"] = [*self.basis.get("units", ()), odd.finding][:MAX_NAMED_UNITS]
         return description
 
     def _decide_description(self, claims: list[Description], trusted_classes: list[str]) -> Description:

@@ -104,7 +104,7 @@ class NodeProcess(LinkedNode):
         self._round_log = RoundLog()
         self._score_log = ScoreLog(self.warn)
         self._has_hinted = self._has_named_delays = False
-        self.basis = Basis()
+        self.basis = Basis(units=[*deployment.units]) if deployment.units else Basis()
         """What the node knew before its first round. Each of its reports has that."""
         has_server = self.common.centre is not None
         gossips = not has_server and deployment.pending is None

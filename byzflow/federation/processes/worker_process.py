@@ -15,7 +15,6 @@ from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import Follower, Outcome, format_dial_hints
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.federation.rounds.schedule import RoundBarrier
-from byzflow.federation.runtime.model_writer import VALIDATION
 from byzflow.federation.site_metrics import encode_metrics
 from byzflow.peers.links import NEVER_CONNECTED
 from byzflow.peers.network import protocol
@@ -189,8 +188,6 @@ class Worker(Follower):
         if (began := time.monotonic()) < self._next_test_at and rounds_done < self._total:
             return {}
         metrics: dict[str, Any] = await self.node.evaluate_site()
-        if VALIDATION in self.deployment.site_metrics:
-            metrics[VALIDATION] = (await self.node.evaluate()).get(VALIDATION)
         if self.network.mailbox(self.id).has_message("step", rounds_done):
             self._next_test_at = time.monotonic() + PAUSE_DEADLINES * (time.monotonic() - began)
         return metrics

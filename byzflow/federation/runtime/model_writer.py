@@ -72,6 +72,7 @@ class ModelWriter:
     ) -> None:
         self.file, self._metadata, self._run = file, dict(checkpoint.metadata), run
         self._metric = checkpoint.best and checkpoint.best.removeprefix(ROBUST)
+        self._distrusts_pooled = self._metric != checkpoint.best
         self._fetch_current_arrays, self._warn = fetch_arrays, warn
         self._fit: RobustFit | None = None
         self._choice = _Choice()
@@ -265,7 +266,8 @@ class ModelWriter:
             return f"round {best.rounds} is the best, with {name} {best.value:.4f}{origin}{reason}; {line}"
         if self._metric is None or choice.cannot_compare or self._is_default_of_linear:
             return line
-        return f"no round measured {self._metric}, so the last one is kept; {line}"
+        scope = " at 2f + 1 sites" if self._distrusts_pooled else ""
+        return f"no round measured {self._metric}{scope}, so the last one is kept; {line}"
 
     def _compare_with_best(self, candidate: _Best, best: _Best) -> float | None:
         """Return a number that is positive if the candidate is better; None if too few sites reported both."""
@@ -280,13 +282,19 @@ class ModelWriter:
             return None
         name = VALIDATION if VALIDATION in report.metrics else self._metric
         metrics, from_sites = select_trimmed(report.metrics, report.basis), report.from_sites
-        if self._run.solver is not None and name == "loss" and report.sites and not report.byzantine:
-            metrics = summarize_sites(report.sites, self._run.f)  # one cell can decide a pooled loss
+        is_trimmed = ROBUST + name in report.metrics
+        best = self._choice.best
+        began_pooled = best is not None and not best.sites  # a stored run, whose best round has no scores of sites
+        needs_sites = self._distrusts_pooled and bool(report.names) and not is_trimmed and not began_pooled
+        is_fit_loss = self._run.solver is not None and name == "loss"  # one cell can decide a pooled loss
+        if needs_sites or (is_fit_loss and report.sites and not report.byzantine):
+            metrics = summarize_sites(report.sites, self._run.f)
             from_sites = True
+            is_trimmed = is_trimmed or not is_fit_loss
         if not math.isfinite(value := metrics.get(name, math.nan)):
             return None
         sites = [(node, own[name]) for node, own in report.sites.items() if from_sites and name in own]
-        return _Best(name, value, report.round + 1, sites, ROBUST + name in report.metrics)
+        return _Best(name, value, report.round + 1, sites, is_trimmed)
 
 
 def _measure_peaks(arrays: Mapping[str, Tensor], buffers: Collection[str]) -> dict[str, float]:

@@ -48,6 +48,8 @@ class Observer:
         """The names of the nodes whose own metrics the reports get."""
         self.reports_own_scores = True
         """Whether, without `site_names`, the reports get the scores that their metrics pool."""
+        self.units: Sequence[str] = ()
+        """The `Basis.units` of each report."""
         self.brief = False
         """Whether to save time: nodes then use `evaluate_briefly` if they have it, and sites are not evaluated."""
         self.scores_saved_model = False
@@ -115,6 +117,8 @@ class Observer:
             if self._state.run.rounds.virtual
             else None,
         )
+        if self.units:
+            report = replace(report, basis=report.basis | {"units": [*self.units]})
         self._score_log.compare_sites(report)
         return report
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import json
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -12,13 +13,14 @@ from numpy.typing import NDArray
 from byzflow.learning.description.claims import CONSTANT_REASON, merge_columns
 from byzflow.learning.description.encoding import Rows, as_numbers, as_words
 from byzflow.learning.description.inference import Task, describe_file, describe_numbers, describe_site, describe_words
-from byzflow.learning.description.schema import RARE, Description, Input, Label, fold_name, sort_words
+from byzflow.learning.description.schema import RARE, Description, Input, Label, fold_name, join_words, sort_words
 from byzflow.learning.description.screening import FEW_PEOPLE_REASON, POOLED_LABEL_REASON, Screen, format_warnings
 from byzflow.learning.readers.columns import FILE_GROUP, MANY_WORDS_REASON, as_input, select_rows
 from byzflow.learning.samples import MAX_CLASSES, ReadOptions, Samples, Words
 
 MAX_SITES = 100
 MIN_SITE_ROWS = 15  # smaller parts are simulated clients, which could not describe their data
+DESCRIBE_STEP = 'run `byzflow describe CONFIG -o data.toml`, and set data.description = "data.toml"'
 
 
 def has_sites(samples: Samples, options: ReadOptions) -> bool:
@@ -35,8 +37,8 @@ def has_sites(samples: Samples, options: ReadOptions) -> bool:
 
 def describe_sites(
     samples: Samples, test: Samples | None, rows: Rows, task: Task | None, options: ReadOptions, sorts_words: bool
-) -> tuple[Description, list[str]]:
-    """Return the description of a table with several sites, and the warnings about it.
+) -> tuple[Description, list[str], str]:
+    """Return the description of a table with several sites, the warnings about it, and a refusal or "".
 
     Centres and scales are those of all `rows`. With `sorts_words`, the words have the order that nodes give them.
     """
@@ -57,10 +59,48 @@ def describe_sites(
     used_label = _withhold_classes(label, [claim.label for claim in claims])
     if set(label.classes) - set(used_label.classes):
         warned.setdefault(label.name, FEW_PEOPLE_REASON)
+    lost = _list_lost_columns(samples, columns, used_label, options)
+    warned = {name: reason for name, reason in warned.items() if name not in lost}
     specs = [*columns.values()]
     if sorts_words:
         specs = [structs.replace(spec, words=sort_words(spec.words), shares=()) for spec in specs]
-    return Description(label=used_label, columns=tuple(specs)), [*format_warnings(warned)]
+    description = Description(label=used_label, columns=tuple(specs))
+    return description, [*format_warnings(warned)], _format_loss(lost, label, options)
+
+
+def _list_lost_columns(samples: Samples, columns: Mapping[str, Input], label: Label, options: ReadOptions) -> list[str]:
+    """Return the columns, and the label, in which most rows lose a value that enough people share across the sites."""
+    tables = {
+        name: (as_words(column, options.missing_everywhere), columns[name].words)
+        for name, column in samples.columns.items()
+        if isinstance(column, Words) and columns[name].kind != "number"
+    }
+    if label.classes and samples.labels is not None:
+        tables[label.name] = as_words(samples.labels), label.classes
+    screen = Screen(samples, options)
+    lost = []
+    for name, (column, kept) in tables.items():
+        withheld = set(screen.list_words(name, column)) - set(kept)
+        counts = column.count_rows()
+        if 2 * sum(counts[word] for word in withheld) > len(samples):
+            lost.append(name)
+    return lost
+
+
+def _format_loss(lost: Sequence[str], label: Label, options: ReadOptions) -> str:
+    """Return the refusal for the result of `_list_lost_columns`. A lower `min_rows` would disclose rare values too."""
+    if not lost:
+        return ""
+    refusal = (
+        f"most rows would lose their value in column {join_words(lost)}, which {options.min_rows} people share only "
+        f"across the sites: to use these values, {DESCRIBE_STEP}"
+    )
+    if label.name in lost:
+        return refusal
+    if options.inputs is not None:
+        return f"{refusal}; or remove the column from data.inputs"
+    excluded = [*(name for name, kind in options.kinds if kind == "unused"), *lost]
+    return f"{refusal}; or set data.exclude = {json.dumps(excluded, ensure_ascii=False)}"
 
 
 def _make_claim(samples: Samples, label: Label, options: ReadOptions, warned: dict[str, str]) -> Description:

@@ -10,6 +10,7 @@ output, then all intercepts. With several outputs it omits the first, which is t
 
 from __future__ import annotations
 
+from ast import literal_eval
 from collections.abc import Collection
 
 import torch
@@ -17,6 +18,7 @@ from torch import Tensor
 
 from byzflow.learning.description.schema import Description
 from byzflow.learning.linear.coefficients import EARLY, MOVED, SHRUNK, UNFINISHED, compute_contrasts, name_estimates
+from byzflow.learning.linear.linear_rounds import NEAR_POOLED
 from byzflow.learning.linear.missing_levels import stack_by_output
 from byzflow.learning.linear.robust_fit import RobustFit, read_fit
 from byzflow.learning.linear_solver import CONVERGED, LinearSolver, State, compute_ridge
@@ -60,6 +62,49 @@ def mark_lines(
     return {name: mark for name, distance in zip(lines, distances, strict=True) if not distance <= MAX_STANDARD_ERRORS}
 
 
+def estimate_pooled_fit(last: Tensor, state: State) -> Tensor | None:
+    """Return the model in which all sites count in full, with the ridge term; None if the gradients do not show it.
+
+    This is one step of Newton's method from the end of the search for that fit, and exact for a regression.
+    """
+    fit = read_fit(state)
+    if fit is None or CONVERGED not in state or not len(fit.curvature):
+        return None
+    outputs, width = last.shape
+    first = min(1, outputs - 1)
+    if first and NEAR_POOLED not in state:  # from the result, one step could be far off
+        return None
+    near = state.get(NEAR_POOLED, {"point": fit.result, "gradient": fit.gradient})
+    offset = stack_by_output(near["point"] - fit.result, outputs)
+    gradient = stack_by_output(near["gradient"], outputs)[first:].flatten()
+    curvature = _order_curvature(fit, outputs - first)
+    # Classes have another curvature there than at the result. The gradients at both show its factor.
+    path = (offset[first:] - offset[0] if first else offset).flatten()
+    change = stack_by_output(near["gradient"] - fit.gradient, outputs)[first:].flatten()
+    factor = float(path @ change / (path @ curvature @ path))
+    step, singular = torch.linalg.solve_ex(curvature * (factor if factor > 0 else 1.0), gradient)
+    pooled = last + offset
+    pooled[first:] -= step.view(-1, width)
+    if first:  # the ridge term centres the classes' scores, and the step has left the first class alone
+        pooled += step.view(-1, width).sum(0) / outputs
+    return None if singular or not pooled.isfinite().all() else pooled
+
+
+def list_limited_senders(state: State) -> list[str]:
+    """Return the ids, as texts, of the sites that count less in the fit. The one that counts least is first."""
+    fit = read_fit(state)
+    if fit is None or not len(fit.weights):
+        return []
+    weights = dict(zip(literal_eval(fit.senders), fit.weights.tolist(), strict=False))
+    return sorted((sender for sender in weights if weights[sender] < 1), key=weights.__getitem__)
+
+
+def _order_curvature(fit: RobustFit, free_outputs: int) -> Tensor:
+    """Return the curvature in the order of a flattened model, with the change of the gradient in each column."""
+    order = stack_by_output(torch.arange(len(fit.curvature), device="cpu"), free_outputs).flatten()
+    return fit.curvature.T[order][:, order]
+
+
 def _measure_distances(
     lines: Tensor, kept: Tensor, last: Tensor, solver: LinearSolver, fit: RobustFit, test_loss: float | None
 ) -> list[float]:
@@ -70,8 +115,9 @@ def _measure_distances(
     is_weight = torch.ones_like(last)
     is_weight[:, -1] = 0
     gradient = (stack_by_output(fit.gradient, outputs) - ridge * is_weight * last)[first:].flatten()
-    order = stack_by_output(torch.arange(len(fit.curvature), device="cpu"), outputs - first).flatten()
-    curvature = fit.curvature.T[order][:, order] - (1 - REMAINING_RIDGE) * ridge * is_weight[first:].flatten().diag()
+    curvature = (
+        _order_curvature(fit, outputs - first) - (1 - REMAINING_RIDGE) * ridge * is_weight[first:].flatten().diag()
+    )
     covariance, singular = torch.linalg.inv_ex(curvature)
     if singular:
         return [torch.nan] * len(lines)

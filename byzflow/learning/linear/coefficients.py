@@ -9,15 +9,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.learning.description.schema import Description, Input
+from byzflow.learning.description.schema import Description, Input, join_words
 
 MAX_LINES, MAX_OUTPUTS = 60, 8
 MISSING_WORD = "(missing)"
 UNFINISHED, MOVED, SHRUNK, EARLY = "unfinished", "moved", "shrunk", "early"
 EXPLANATION_BY_MARK = {
     UNFINISHED: "the run ended before the coefficients had settled; raise or unset federation.rounds",
-    MOVED: "the sites disagree, so the protection moved it, perhaps by over a standard error from the pooled fit; "
-    "check the sites, or trust all by aggregation.f = 0",
+    MOVED: "the sites disagree, so the protection moved it, perhaps by over a standard error from the pooled fit, "
+    "which their gradients estimate; check the limited sites, or trust all by aggregation.f = 0",
     SHRUNK: "the ridge term moved it by about a standard error or more; it has few rows, or a similar column",
     EARLY: "the model's file has an earlier round, which tested better and is no settled fit; "
     'model.keep = "last" saves the last round',
@@ -26,18 +26,16 @@ Coefficients = dict[str, dict[str, Any]]
 """By target or class: the "intercept", and under "columns" a number for each column, or for each of its words.
 
 The first word of a column is the reference, and has 0. "marks" has a key of `EXPLANATION_BY_MARK` for each line of
-the table that needs one.
+the table that needs one. If the protection has moved any, "pooled" has the pooled fit for each marked line, and
+"limited" the sites that count less.
 """
 
 
-def compute_coefficients(
-    arrays: Mapping[str, Tensor], description: Description, with_missing: Collection[str] = ()
-) -> Coefficients:
-    """Return the coefficients of one linear layer. Of two classes, they are the log odds of the second.
+def compute_coefficients(model: Tensor, description: Description, with_missing: Collection[str] = ()) -> Coefficients:
+    """Return the coefficients of a result of `join_arrays`. Of two classes, they are the log odds of the second.
 
     The columns of words in `with_missing` get the level `MISSING_WORD`.
     """
-    model = join_arrays(arrays)
     names = description.label.classes or (description.label.name,)
     if (target := description.target_scale) is not None:
         model = model * target[1]
@@ -66,6 +64,11 @@ def compute_contrasts(description: Description, with_missing: Collection[str]) -
     basis = torch.eye(description.shape[0] + 1, dtype=torch.float64, device="cpu")
     output = _convert_to_columns([*basis], description, with_missing)
     return torch.stack([contrast for _, contrast, _ in _flatten_output(_drop_references(output))])
+
+
+def select_lines(output: Mapping[str, Any], lines: Collection[str]) -> dict[str, float]:
+    """Return the coefficients of one output in these lines of the table."""
+    return {name: value for name, value, _ in _flatten_output(output) if name in lines}
 
 
 def _drop_references(output: Mapping[str, Any]) -> dict[str, Any]:
@@ -123,6 +126,10 @@ def format_coefficients(coefficients: Coefficients | None, is_regression: bool) 
     rows = [["column", *(name for name, _ in outputs)]]
     if has_odds:
         rows[0].append("odds ratio")
+    pooled = [output["pooled"] for _, output in outputs if output.get("pooled")]
+    limited = join_words(outputs[0][1].get("limited", ()))
+    if pooled:
+        rows[0].append("pooled")
     rows[0].append("mark" if marks else "")
     for entries in [*zip(*by_output, strict=True)][:MAX_LINES]:
         name, coefficient, is_word = entries[0]
@@ -130,7 +137,10 @@ def format_coefficients(coefficients: Coefficients | None, is_regression: bool) 
         if has_odds:
             is_intercept = len(rows) == 1
             row.append("" if is_intercept else _format_odds_ratio(coefficient, is_word))
-        rows.append([*row, marks.get(name, "")])
+        if pooled:
+            row.append(" ".join(f"{values[name]:+.4g}" for values in pooled if name in values))
+        mark = marks.get(name, "")
+        rows.append([*row, f"{mark} (limited: {limited})" if limited and mark in (MOVED, EARLY) else mark])
     widths = [max(map(len, cells)) for cells in zip(*rows, strict=True)]
     meaning = "the prediction" if is_regression else "the log odds" if has_odds else "the score of each class"
     lines = [f"coefficients: change in {meaning} per unit of a feature, or relative to its first category"]

@@ -11,8 +11,10 @@ from byzflow.learning.description.schema import Description
 from byzflow.learning.linear.missing_levels import find_missing_levels
 from byzflow.learning.linear.robust_fit import (
     FIT,
+    SEARCH,
     SHORT_STEP_ROUNDS,
     Shape,
+    read_fit,
     start_plain_probes,
     take_fit_step,
     take_probe_step,
@@ -21,6 +23,8 @@ from byzflow.learning.linear_solver import CONVERGED, LinearSolver, State, compu
 
 MISSING_LEVELS = "missing levels"
 """The key of the state of `find_missing_levels` in the solver's state."""
+NEAR_POOLED = "near pooled"
+"""The key of the last "point" of the search for the pooled fit, accepted or not, and the summed "gradient" there."""
 
 
 def take_server_step(
@@ -50,6 +54,11 @@ def take_server_step(
             next_state = {**next_state, FIT: state[FIT]}
         elif CONVERGED in next_state and CONVERGED not in state and _can_probe(solver, shape, round_index):
             next_state = start_plain_probes(shape.length, senders)
+    fit = read_fit(state)
+    if fit is not None and (fit.phase, fit.searches, fit.senders) == (SEARCH, 1, senders):
+        next_state = {**next_state, NEAR_POOLED: {"point": fit.position, "gradient": _stack(by_sender).sum(0)}}
+    elif NEAR_POOLED in state:
+        next_state = {**next_state, NEAR_POOLED: state[NEAR_POOLED]}
     if table is not None and any(column.kind == "word" for column in table.columns):
         ridge = compute_ridge(table.outputs, solver.sites)
         before = state.get(MISSING_LEVELS, {})

@@ -178,7 +178,7 @@ def check_same_names(paths: Sequence[Path], names: Sequence[Sequence[str]]) -> N
         if differing := sorted(set(others) ^ set(names[0])):
             raise DataError(
                 f"{path.parent}: its tables have different columns: only one of {paths[0].name} and {path.name} has "
-                f"{differing[0][:80]!r}: set data.name to one file"
+                f"{differing[0][:80]!r}: give them the same columns, or name one file"
             )
 
 

@@ -158,7 +158,7 @@ def _check_not_versioned(root: Path, chosen: Sequence[Path], all_files: Sequence
         if any(file.is_relative_to(folder) for file in chosen):
             raise DataError(
                 f"{root / folder} holds a table of {kind}, whose files include deleted and outdated rows: export the "
-                "current table as Parquet or CSV, and set data.name to that"
+                "current table as Parquet or CSV, and use that"
             )
 
 
@@ -188,7 +188,7 @@ def _choose_files(root: Path, files: Sequence[Path], options: ReadOptions) -> tu
             return kind, candidates if kind == "image" else _select_tables(candidates, options)
     if ending := next((_get_suffix(file) for file in files if _get_suffix(file) in OTHER_IMAGE_ENDINGS), ""):
         raise DataError(f"{root}: {ending} images cannot be read: convert them to PNG or JPEG")
-    raise DataError(f"{root} holds no images, table or data of LEAF: set data.name to a file or another folder")
+    raise DataError(f"{root} holds no images, table or data of LEAF: name a file or another folder")
 
 
 def _select_tables(files: list[Path], options: ReadOptions) -> list[Path]:

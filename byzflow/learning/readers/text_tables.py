@@ -53,7 +53,7 @@ class _TextReader:
         expected_names = {*LABEL_NAMES, options.label, options.group, *(name for name, _ in options.kinds)}
         expected_names |= {options.person, *(options.inputs or ())} - {EACH_ROW}
         folded_names = {name.casefold() for name in expected_names}
-        self.files = [TextTable(path, options.header, folded_names, options.encoding or "UTF-8") for path in paths]
+        self.files = [TextTable(path, options, folded_names) for path in paths]
         if len({len(file.names) for file in self.files}) > 1:  # some files may end their rows with a separator
             for file in self.files:
                 while file.names and not file.names[-1]:
@@ -228,9 +228,11 @@ class _TextReader:
         if kind == "number" or are_words_mistakes:
             stray = min(strays, key=lambda stray: (stray.count, stray.line))
             problem = "has numbers, and" if builder.count else "must hold numbers, got"
+            step = (
+                "or leave it empty" if self.is_prediction else "add it to data.missing, or the column to data.exclude"
+            )
             raise DataError(
-                f"{self.path}, line {stray.line}: column {name} {problem} {stray.cell!r}: correct this cell, add it to "
-                "data.missing, or add the column to data.exclude"
+                f"{self.path}, line {stray.line}: column {name} {problem} {stray.cell!r}: correct this cell, {step}"
             )
         return False
 

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from byzflow.errors import DataError, SpecError, suggest_names
 from byzflow.layout import create_on_cpu
-from byzflow.learning.datasets import Split, attach_people, mark_groups_as_files
+from byzflow.learning.datasets import SiteFindings, Split, attach_people, attach_site_findings, mark_groups_as_files
 from byzflow.learning.description.encoding import (
     Findings,
     encode_inputs,
@@ -25,8 +25,14 @@ from byzflow.learning.description.encoding import (
     suggest_columns,
 )
 from byzflow.learning.description.inference import Task, describe_file
-from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units, measure_sites
-from byzflow.learning.description.schema import Description, fold_name, join_words
+from byzflow.learning.description.odd_sites import (
+    MAX_NAMED_UNITS,
+    OddUnit,
+    list_odd_classes,
+    list_odd_units,
+    measure_sites,
+)
+from byzflow.learning.description.schema import Description, fold_name, format_number, join_words
 from byzflow.learning.description.screening import (
     Screen,
     ask_for_person,
@@ -34,7 +40,7 @@ from byzflow.learning.description.screening import (
     format_disclosure,
     format_warnings,
 )
-from byzflow.learning.description.site_tables import MAX_SITES, describe_sites, has_sites, name_groups
+from byzflow.learning.description.site_tables import DESCRIBE_STEP, MAX_SITES, describe_sites, has_sites, name_groups
 from byzflow.learning.readers.columns import format_reason
 from byzflow.learning.readers.dispatch import read_samples
 from byzflow.learning.samples import EACH_ROW, Numbers, ReadOptions, Samples, Words
@@ -148,11 +154,12 @@ def _read_cached(
         else:
             rows, test_rows = np.arange(len(samples)), np.arange(len(test))
         is_inferred = description is None
+        refusal = ""
         if description is None:
             check_excluded(path, samples, options)
             if samples.pooled_file:
                 raise DataError(f"{samples.pooled_file} repeats the rows of the other files: move it out of the folder")
-            description = _infer_description(path, samples, test, rows, options, task, scales_words)
+            description, refusal = _infer_description(path, samples, test, rows, options, task, scales_words)
             if any(column.width and column.name in samples.unused for column in description.columns):
                 samples, test = read_raw(path, description.adapt_read_options(options))  # each site has few words
         screen = Screen(samples, options)  # for the words that a warning may show
@@ -175,7 +182,16 @@ def _read_cached(
         lines.append(f"model files and checkpoints store {format_disclosure(description)}")
     groups = _encode_groups(path, samples, rows, test_samples, test_rows, options)
     split = _make_split(description, (x, y), (test_x, test_y), told="\n".join(lines), **groups)
-    _check_odd_sites(path, split, samples, rows, options.min_rows, refuses=is_inferred and options.is_strict)
+    odd_units = _compare_sites(path, split, samples, rows, options.min_rows)
+    spoiled = next((odd for odd in odd_units if odd.spoils_scale), None)
+    if spoiled is not None and is_inferred:  # a trimmed scale would harm a healthy site with large values
+        refusal = (
+            f"{spoiled.finding} for all sites, and the most extreme value there is {format_number(spoiled.extreme)}: "
+            "correct the unit or the cell, or add a marker to data.missing; or if the values are right, use the scale "
+            f"of all sites: {DESCRIBE_STEP}"
+        )
+    units = tuple(odd.finding for odd in odd_units[:MAX_NAMED_UNITS])
+    split = attach_site_findings(split, SiteFindings(units, refusal and f"{path}: {refusal}"))
     if samples.are_groups_files:
         split = mark_groups_as_files(split)
     return split if held_people is None else attach_people(split, held_people[rows])
@@ -215,10 +231,13 @@ def _infer_description(
     options: ReadOptions,
     task: Task | None,
     scales_words: bool,
-) -> Description:
-    """Return the description of a file, and warn of the categories that it may lack."""
+) -> tuple[Description, str]:
+    """Return the description of a file, and a refusal or "". Warns of the categories that it may lack."""
+    refusal = ""
     if has_sites(samples, options):
-        description, warnings = describe_sites(samples, test, rows, task, options, sorts_words=not scales_words)
+        description, warnings, refusal = describe_sites(
+            samples, test, rows, task, options, sorts_words=not scales_words
+        )
     else:
         screen = Screen(samples, options)
         description = describe_file(samples, test, rows, task, screen)
@@ -229,8 +248,11 @@ def _infer_description(
     if not scales_words:
         columns = tuple(structs.replace(column, shares=()) for column in description.columns)
         description = structs.replace(description, columns=columns)
-    description.check()
-    return description
+    try:
+        description.check()
+    except DataError as error:
+        raise DataError(refusal or str(error)) from None
+    return description, refusal
 
 
 def _keep_training_rows_of_sites(
@@ -281,23 +303,20 @@ def _join_shown_words(words: Sequence[str], common: Sequence[str]) -> str:
     return join_words([*shown, f"({len(words) - len(shown):,} not shown)"][: len(words)])
 
 
-def _check_odd_sites(path: Path, split: Split, samples: Samples, rows: Indices, min_rows: int, refuses: bool) -> None:
-    """Warn of sites with other classes or units. If it `refuses`, raises DataError for a unit that spoils a scale."""
+def _compare_sites(path: Path, split: Split, samples: Samples, rows: Indices, min_rows: int) -> list[OddUnit]:
+    """Warn of sites with other classes or scales, and return the latter."""
     description = split.description
     if description is None or split.groups is None or description.array or len(split.group_names) > MAX_SITES:
-        return
+        return []
     sites = Words(split.groups.numpy(), tuple(f"site {name}" for name in split.group_names))
     if classes := description.label.classes:
         by_site = {site: np.unique(split.train_y.numpy()[sites.codes == code]) for code, site in enumerate(sites.words)}
         for line in list_odd_classes({site: [classes[i] for i in labels] for site, labels in by_site.items()}):
             _warn_once(f"{path}: {line}")
-    for odd in list_odd_units(measure_sites(description, samples, rows, sites, min_rows)):
-        if odd.spoils_scale and refuses:  # a trimmed scale would harm a healthy site with large values
-            raise DataError(
-                f"{path}: {odd.finding} for all sites: correct the unit; or if the values are right, declare the "
-                'scales: run `byzflow describe CONFIG -o data.toml`, and set data.description = "data.toml"'
-            )
-        _warn_once(f"{path}: {odd.finding}: check the unit")
+    odd_units = [*list_odd_units(measure_sites(description, samples, rows, sites), min_rows)]
+    for odd in odd_units:
+        _warn_once(f"{path}: {odd.finding}: check the unit and the cells")
+    return odd_units
 
 
 @lru_cache(maxsize=8)

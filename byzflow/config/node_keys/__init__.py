@@ -1,0 +1,1 @@
+"""The keys that refer to single nodes: which of them hold data, and which site each one is."""
