@@ -13,6 +13,7 @@ import torch
 from byzflow.aggregation.rules.trusted_nodes import can_trust
 from byzflow.config.config import Config
 from byzflow.config.data import Pair
+from byzflow.config.node_keys.site_ids import format_site_key, name_sites
 from byzflow.config.resolved import Resolved
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import SpecError, sanitize_line
@@ -103,7 +104,7 @@ def check_default_f(resolved: Resolved, split: Split, parts: Mapping[int, Any]) 
         share_of_others = np.delete(rows, held).sum() / max(1, int(np.delete(sizes, held).sum()))
         if rows[held].sum() < MIN_SHARE_RATIO * share_of_others * sizes[held].sum():
             continue
-        sites = [f"{rows[at] / sizes[at]:.0%} of the rows of {names[nodes[at]]} (node {nodes[at]})" for at in held]
+        sites = [f"{rows[at] / sizes[at]:.0%} of the rows of {names[nodes[at]]}" for at in held]
         name = split.names[label] if split.names else label
         findings.append(f'class "{name}" is {", ".join(sites)}, and {share_of_others:.1%} of the others\' rows')
         holders.update(nodes[held].tolist())
@@ -111,7 +112,8 @@ def check_default_f(resolved: Resolved, split: Split, parts: Mapping[int, Any]) 
         return
     trust = "aggregation.f = 0"
     if resolved.star and can_trust(resolved.aggregator):
-        trust = f"federation.trusted_nodes = {sorted({*holders, *config.federation.trusted_nodes})}"
+        trusted = sorted({*holders, *config.federation.trusted_nodes})
+        trust = format_site_key("federation.trusted_nodes", trusted, name_sites(config, split))
     raise SpecError(
         f"aggregation.f: {'; '.join(findings)}. Swapped labels look the same, so the default "
         f"f = {f} may erase such a class: to accept that, set aggregation.f = {f}; or if you have checked these "
