@@ -20,7 +20,7 @@ from byzflow.learning.description.schema import Description
 from byzflow.learning.description.site_tables import MAX_SITES
 from byzflow.learning.partitions import OWN, partition_by_groups
 
-VETTING_KEYS = ("federation.trusted_nodes", "federation.exclude_nodes")
+VETTING_KEYS = ("federation.trusted_nodes", "federation.exclude_nodes", "federation.readmit")
 NODE_KEYS = (*VETTING_KEYS, "nodes.byzantine", "nodes.roles", "nodes.sizes", "attack.name")
 """The keys with a list of nodes, or a table by node."""
 SITES = "the sites of the nodes"
