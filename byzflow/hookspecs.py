@@ -10,13 +10,14 @@ A plugin is a module named by an entry point of the group `byzflow`. Its hooks a
 
 from __future__ import annotations
 
-import inspect
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import pluggy
+
+from byzflow.common.type_hints import read_signature
 
 if TYPE_CHECKING:
     from byzflow.operators import Attack, Operator, PreAggregator
@@ -35,7 +36,7 @@ class Schema:
 
     def __call__(self, config: Any, log: Any = None) -> Any:
         """Call `make`. `log` is a logger for functions that take one."""
-        if len(inspect.signature(self.make).parameters) < 2:
+        if len(read_signature(self.make).parameters) < 2:
             return self.make(config)
         return self.make(config, logging.getLogger("byzflow") if log is None else log)
 

@@ -29,6 +29,7 @@ from byzflow.aggregation.round.receiver import Receiver
 from byzflow.aggregation.rules.operator_trial import compute_sample_loss
 from byzflow.aggregation.rules.stages import list_stages
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
+from byzflow.common.type_hints import read_signature
 from byzflow.engine.declared_state import get_declared_state, get_sender_state
 from byzflow.engine.extras import COMMON_EXTRAS, RowNumbers, get_declared_extras, get_per_row_extras
 from byzflow.engine.passes import compute_inner_products
@@ -223,7 +224,7 @@ def _overrides_explain_exclusion(stage: Operator) -> bool:
     method = getattr(type(stage), "explain_exclusion", None)
     if method is Operator.explain_exclusion or not inspect.isfunction(method):
         return False
-    return "state" in inspect.signature(method).parameters
+    return "state" in read_signature(method).parameters
 
 
 def _check_sender_state(operator: Operator) -> None:

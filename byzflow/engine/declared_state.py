@@ -6,7 +6,6 @@ for the default. So it follows its sender through rejections, sampling and check
 
 from __future__ import annotations
 
-import inspect
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
@@ -19,6 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from byzflow.common.type_hints import read_signature
 from byzflow.engine.extras import PerRow
 from byzflow.errors import ContractError, ExtraError, sanitize_line
 from byzflow.gram import Floats
@@ -183,7 +183,7 @@ def _read_declarations(cls: type) -> Mapping[str, Declaration]:
     for name in declared.keys() & {field.name for field in fields(cls)}:
         raise ContractError(f"{cls.__name__}.{name} is a state, not a parameter: remove its type annotation")
     method = getattr(cls, "weights", None) or getattr(cls, "produce", None)
-    if method is None or STATE not in inspect.signature(method).parameters:
+    if method is None or STATE not in read_signature(method).parameters:
         raise ContractError(
             f"{cls.__name__} declares the state {min(declared)}, which never arrives: it needs a method weights or "
             f"produce with an argument {STATE}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Mapping
 from copy import copy
 from dataclasses import MISSING, dataclass, field, replace
@@ -10,6 +9,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, cast
 
 from byzflow.bounds import Bounds
+from byzflow.common.type_hints import read_signature
 from byzflow.engine.declared_state import STATE, Exclusion, LossReport, get_declared_state
 from byzflow.engine.result import Aggregation, StateOfAuto
 from byzflow.engine.traits import NO_REPORT, NO_TRAITS, StateReport, Traits
@@ -305,7 +305,7 @@ def get_keyword_names(cls: type[Operator], method: str, required_only: bool = Fa
 
 @cache  # reading signatures is slow, and every call needs them
 def _read_keywords(function: Any, required_only: bool) -> frozenset[str]:
-    arguments = inspect.signature(function).parameters.values() if function is not None else ()
+    arguments = read_signature(function).parameters.values() if function is not None else ()
     return frozenset(
         argument.name
         for argument in arguments

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
 
@@ -10,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.common.type_hints import read_signature
 from byzflow.errors import DataError, SpecError, suggest_names
 
 Indices = NDArray[np.int64]
@@ -148,7 +148,7 @@ PARTITIONS: dict[str, Callable[..., list[Indices]]] = {
 
 
 def _list_options(scheme: Callable[..., list[Indices]]) -> list[str]:
-    return [name for name, arg in inspect.signature(scheme).parameters.items() if arg.kind is arg.KEYWORD_ONLY]
+    return [name for name, arg in read_signature(scheme).parameters.items() if arg.kind is arg.KEYWORD_ONLY]
 
 
 OPTIONS = dict.fromkeys(name for scheme in PARTITIONS.values() for name in _list_options(scheme))

@@ -6,16 +6,16 @@ until one is connected, at most MAX_DRAWS times.
 
 from __future__ import annotations
 
-import inspect
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping
 from itertools import combinations
 from random import Random
-from typing import Any
+from typing import Any, get_type_hints
 
 import networkx as nx
 
+from byzflow.common.type_hints import read_signature
 from byzflow.errors import SpecError, suggest_names
 from byzflow.topology.graph import MAX_EDGES, Node, Topology
 
@@ -154,7 +154,7 @@ def build_named_graph[V](
         return changing(nodes, **_parse_arguments(spec, changing, arguments), seed=seed)
     function = FIXED_GRAPHS[name]
     values = _parse_arguments(spec, function, arguments)
-    if "rng" in inspect.signature(function).parameters:
+    if "rng" in read_signature(function).parameters:
         values["rng"] = Random(f"{seed}/{name}")  # a str is seeded by its digest, which is equal on every machine
     edges = tuple((nodes[a], nodes[b]) for a, b in function(len(nodes), **values))
     return Topology(nodes, edges)
@@ -164,17 +164,18 @@ def _parse_arguments(spec: str, function: Callable[..., Any], text: str) -> dict
     """Return the arguments in a text by name. A spec sets neither the first parameter nor keyword-only ones."""
     from byzflow.registry.spec import parse_literal  # it imports torch, which reports of sweeps do not need
 
-    _, *signature = inspect.signature(function, eval_str=True).parameters.values()
+    _, *signature = read_signature(function).parameters.values()
+    hints = get_type_hints(function)
     parameters = {param.name: param for param in signature if param.kind is param.POSITIONAL_OR_KEYWORD}
     values: dict[str, Any] = {}
     for index, part in enumerate(text.split(",") if text.strip() else []):
         key, equals, value = part.partition("=")
         name = key.strip() if equals else [*parameters, ""][min(index, len(parameters))]
         parsed = parse_literal((value if equals else key).strip())
-        annotation = parameters[name].annotation if name in parameters else None
+        annotation = hints.get(name)
         is_valid = annotation is Any or type(parsed) is annotation or (annotation is float and type(parsed) is int)
         if name not in parameters or name in values or not is_valid:
-            expected = ", ".join(f"{k}: {p.annotation.__name__}" for k, p in parameters.items()) or "nothing"
+            expected = ", ".join(f"{k}: {hints[k].__name__}" for k in parameters) or "nothing"
             raise SpecError(
                 f"graph {spec[:60]!r}: invalid argument {part.strip()[:30]!r}, expected {expected}; {SPEC_HINT}"
             )

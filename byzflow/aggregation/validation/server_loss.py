@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
-from inspect import signature, unwrap
+from inspect import unwrap
 from numbers import Integral
 from typing import Any, ClassVar
 
@@ -15,6 +15,7 @@ import torch
 from byzflow.aggregation.rules.trusted_nodes import is_plain_mean
 from byzflow.common.attributes import StoredPart
 from byzflow.common.global_rngs import fork_global_rngs
+from byzflow.common.type_hints import read_signature
 from byzflow.engine.array_passes import Addresses, ModelLoss
 from byzflow.errors import ArgumentError, SpecError
 from byzflow.operators import Operator
@@ -66,7 +67,7 @@ def check_server_loss(
         raise ArgumentError(f"{option} must be a function from a model to a loss, got {type(server_loss).__name__}")
     elif _needs_two_arguments(server_loss):
         raise ArgumentError(
-            f"{option} must take one argument, the model, and yours takes {signature(server_loss)!s:.100}, like "
+            f"{option} must take one argument, the model, and yours takes {read_signature(server_loss)!s:.100}, like "
             "Flower's evaluate_fn: pass a function that returns the loss as one number, on other data than the test set"
         )
 
@@ -91,7 +92,7 @@ def _needs_two_arguments(function: Loss) -> bool:
     # A decorator may supply arguments, but those of torch, such as no_grad, do not.
     inner = unwrap(function, stop=lambda outer: getattr(outer, "__globals__", {}).get("__package__") != "torch.utils")
     try:
-        parameters = signature(inner, follow_wrapped=False)
+        parameters = read_signature(inner, follow_wrapped=False)
     except TypeError, ValueError:  # a built-in function
         return False
     try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from inspect import Signature, signature
+from inspect import Signature
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,6 +16,7 @@ from torch.overrides import TorchFunctionMode
 
 from byzflow.aggregation.validation.batches import TARGET_KEYS, count_samples, find_targets, list_tensors, map_tensors
 from byzflow.common.torch_internals import TRAINER_ATTRIBUTE
+from byzflow.common.type_hints import read_signature
 from byzflow.errors import ArgumentError, DataError, ModelError, format_error
 
 CLASS_LOSSES = (functional.cross_entropy, functional.nll_loss)
@@ -73,7 +74,7 @@ class ValidationStep:
                 return _read_loss(self.criterion(*arguments))
         batch = self._transfer_batch(batch)
         if hasattr(model, "training_step"):
-            takes_index = len(signature(model.training_step).parameters) > 1
+            takes_index = len(read_signature(model.training_step).parameters) > 1
             with divisors:
                 return _read_loss(model.training_step(batch, index) if takes_index else model.training_step(batch))
         if not isinstance(batch, Mapping):
@@ -121,7 +122,7 @@ class ValidationStep:
         tensors = {name: value for name, value in batch.items() if isinstance(value, Tensor)}
         label = next((key for key in TARGET_KEYS if key in batch), None)
         if label is None:
-            arguments = [name for name in _read_signature(self.model).parameters if name in tensors]
+            arguments = [name for name in _read_forward_signature(self.model).parameters if name in tensors]
             columns = ", ".join(f"b[{name!r}]" for name in dict.fromkeys([*arguments, *tensors]))
             line = f"[({columns}) for b in data], where data is a loader, a Dataset or a list of dicts"
             raise DataError(f"{need}, got the keys {list(batch)}: with the targets last, pass {line}")
@@ -134,7 +135,7 @@ class ValidationStep:
 
     def _select_keywords(self, columns: Mapping[str, Any], tensors: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the columns that `forward` names, or the tensors for its `**kwargs`. Raises DataError for too few."""
-        forward = _read_signature(self.model)
+        forward = _read_forward_signature(self.model)
         takes_any = any(parameter.kind == parameter.VAR_KEYWORD for parameter in forward.parameters.values())
         keywords = tensors if takes_any else {key: columns[key] for key in columns if key in forward.parameters}
         with suppress(TypeError):  # an argument is missing
@@ -152,7 +153,7 @@ class ValidationStep:
         if not all(key in keys for key in self.input_keys):
             raise DataError(f"inputs={list(self.input_keys)} must be keys of each batch, which has {keys}: correct it")
         selected = {key: columns[key] for key in self.input_keys}
-        parameters = _read_signature(self.model).parameters
+        parameters = _read_forward_signature(self.model).parameters
         takes_order = any(parameter.kind < parameter.KEYWORD_ONLY for parameter in parameters.values())
         return list(selected.values()) if takes_order and selected.keys() - parameters.keys() else selected
 
@@ -175,10 +176,10 @@ class _Divisors(TorchFunctionMode):
         return result
 
 
-def _read_signature(model: nn.Module) -> Signature:
+def _read_forward_signature(model: nn.Module) -> Signature:
     with suppress(ValueError):  # a scripted module has none
-        return signature(model.forward)
-    return signature(model.__call__)
+        return read_signature(model.forward)
+    return read_signature(model.__call__)
 
 
 def _overrides_hooks(model: Any) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -11,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from byzflow.common import torch_internals
+from byzflow.common.type_hints import read_signature
 from byzflow.errors import ModelError, SpecError
 from byzflow.learning.own_layers import OWN_LAYERS
 from byzflow.learning.steps.placement import move_batch
@@ -44,7 +44,7 @@ def compute_batch_loss(
     if is_lightning(module) and loss is None:
         step: Callable[..., Any] = module.training_step  # type: ignore[assignment]
         with _capture_logged_values(module) as logged:
-            args = (batch, index)[: len(inspect.signature(step).parameters)]  # by position, as Lightning does
+            args = (batch, index)[: len(read_signature(step).parameters)]  # by position, as Lightning does
             return extract_loss(step(*args)), logged
     x, y = unpack_batch(batch)
     outputs = module(x)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any, cast
 
+from byzflow.common.type_hints import read_signature
 from byzflow.errors import FederationError, GraphError
 
 
@@ -30,7 +30,7 @@ def accept_alias[AsyncFunction: Callable[..., Coroutine[Any, Any, Any]]](
     """Return a decorator that lets a coroutine function take its argument `name` as `alias`, too."""
 
     def decorate(function: AsyncFunction) -> AsyncFunction:
-        position = list(inspect.signature(function).parameters).index(name)
+        position = list(read_signature(function).parameters).index(name)
 
         @wraps(function)
         async def call(*args: Any, **kwargs: Any) -> Any:
@@ -47,7 +47,7 @@ def accept_alias[AsyncFunction: Callable[..., Coroutine[Any, Any, Any]]](
 def can_call(function: Callable[..., Any], *args: Any, **kwargs: Any) -> bool:
     """Return whether the arguments fit a function's signature. All fit a function whose signature is unknown."""
     try:
-        signature = inspect.signature(function)
+        signature = read_signature(function)
     except TypeError, ValueError:
         return True
     try:

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from byzflow.actors import ActorPool
+from byzflow.common.type_hints import read_signature
 from byzflow.errors import FederationError
 from byzflow.federation.nodes import ByzantineNode, HonestNode
 from byzflow.graph import CallableOp, make_single_operator_graph
@@ -101,7 +102,7 @@ class DistributedHonestNode(_Distributed, ModelOfANode, HonestNode):
 
 def _select_arguments(function: Callable[..., Any], inputs: Mapping[str, Any]) -> dict[str, Any]:
     """Return those inputs that a function names in its signature."""
-    parameters = inspect.signature(function).parameters
+    parameters = read_signature(function).parameters
     if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
         return dict(inputs)
     return {name: value for name, value in inputs.items() if name in parameters}
@@ -114,7 +115,7 @@ def _accept_all_inputs(method: Callable[..., Tensor]) -> Callable[..., Tensor]:
     def byzantine_gradient(self: Any, *args: Any, **kwargs: Any) -> Tensor:
         if can_call(method, self, *args, **kwargs):
             return method(self, *args, **kwargs)
-        call = inspect.signature(ByzantineNode.byzantine_gradient).bind(self, *args, **kwargs)
+        call = read_signature(ByzantineNode.byzantine_gradient).bind(self, *args, **kwargs)
         inputs = {name: value for name, value in call.arguments.items() if name != "self"}
         return method(self, **_select_arguments(method, inputs))
 

@@ -7,7 +7,6 @@ evaluates its own batches. Prediction is left alone.
 
 from __future__ import annotations
 
-import inspect
 import signal
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -17,6 +16,7 @@ from typing import Any, NoReturn
 
 import torch.distributed as dist
 
+from byzflow.common.type_hints import read_signature
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.failures.failed_steps import FailureHandler
 from byzflow_lightning.ddp.hooks import Method, do_nothing, replace_method, unwrap_method, wrap_method
@@ -96,7 +96,7 @@ class Fetching:
         mode = "max_size_cycle" if loop is self.trainer.fit_loop else "sequential"  # Lightning's defaults
         combined = internals.combine_loaders(self.trainer, request_loaders(), mode)
         step = getattr(self.trainer.lightning_module, self._step_names[loop])
-        step_fetches = "dataloader_iter" in inspect.signature(step).parameters
+        step_fetches = "dataloader_iter" in read_signature(step).parameters
         if loop is self.trainer.fit_loop:
             self.cursor.move_to(self.cursor.start)  # within the new loaders
         self._readers[loop] = BatchReader(self, loop, combined, step_fetches)

@@ -6,11 +6,11 @@ A stored run holds no grid, and resumes from its checkpoint.
 from __future__ import annotations
 
 import dataclasses
-import inspect
 from typing import Any
 
 import flwr.serverapp
 
+from byzflow.common.type_hints import read_signature
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.internals import drop_array_caches
@@ -27,7 +27,7 @@ from byzflow_flower.robust.wrapped.privacy import ServerNoise
 from byzflow_flower.upgrade import upgrade_arguments
 
 Plain = dict[str, Any]
-BUILD_ARGUMENTS = inspect.signature(build_run).parameters.keys()
+BUILD_ARGUMENTS = read_signature(build_run).parameters.keys()
 SIZES = {"declared": NodeSizes, **SIZES_BY_NAME}
 RDP_ACCOUNTANT: Any = getattr(flwr.serverapp, "RdpAccountant", None)
 """None with an older Flower. It holds modules, which Python cannot pickle."""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Mapping
-from inspect import signature
 from pathlib import Path
 from typing import Any
 
 from byzflow.checkpoints.run_folder import check_same_settings
+from byzflow.common.type_hints import read_signature
 
 MAX_TEXT_CHARS = 80
 
@@ -22,7 +22,7 @@ class RunSettings:
         self._texts["strategy"] = ", ".join(type(layer).__name__ for layer in layers)
         for layer in layers:
             constructors = [vars(base)["__init__"] for base in type(layer).__mro__[:-1] if "__init__" in vars(base)]
-            for name in (name for constructor in constructors for name in signature(constructor).parameters):
+            for name in (name for constructor in constructors for name in read_signature(constructor).parameters):
                 if isinstance(value := vars(layer).get(name), int | float | str):
                     self._texts[f"{type(layer).__name__}.{name}"] = _describe_value(value)
         self._config: Mapping[str, Any] | None = None

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from inspect import Parameter, signature
+from inspect import Parameter
 from typing import Any
 
 from flwr.serverapp.strategy import Strategy
 
-FLOWER_NAMES = tuple(signature(Strategy.start).parameters)[1:]
+from byzflow.common.type_hints import read_signature
+
+FLOWER_NAMES = tuple(read_signature(Strategy.start).parameters)[1:]
 POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 START_TIMEOUT: ContextVar[float | None] = ContextVar("byzflow_start_timeout", default=None)
 
@@ -22,7 +24,7 @@ class StartCall:
     """
 
     def __init__(self, kind: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        own = signature(kind.start)
+        own = read_signature(kind.start)
         own.bind(None, *args, **kwargs)
         self.args = list(args)
         self.kwargs = dict(kwargs)
