@@ -14,6 +14,7 @@ from logging import getLogger
 from pathlib import Path
 from typing import Any
 
+from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import open_private
 from byzflow.errors import NotWritten
 
@@ -90,7 +91,7 @@ class HistoryFile:
     def _keep_damaged_file(self) -> None:
         with suppress(FileNotFoundError):
             kept = self.path.with_name(f"{self.path.name}.damaged")
-            if kept.exists():
+            if path_exists(kept):
                 kept = kept.with_name(f"{kept.name}-{time.time_ns()}")
             self.path.rename(kept)
             log.warning("the damaged %s is kept as %s", self.path, kept.name)

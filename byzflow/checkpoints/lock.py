@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from byzflow.aggregation.state import get_previous_path, get_scratch_folder
+from byzflow.common.files.lookup import path_exists
 from byzflow.errors import FederationError
 
 # The answers of Lustre without its option `flock`, of NFS without a lock service, and of some FUSE mounts.
@@ -80,5 +81,5 @@ class RunLock:
 
 def identify_version(checkpoint: Path) -> object:
     """Return a value that changes when the checkpoint is written, and not when it gets another name."""
-    stats = [path.stat() for path in (checkpoint, get_previous_path(checkpoint)) if path.exists()]
+    stats = [path.stat() for path in (checkpoint, get_previous_path(checkpoint)) if path_exists(path)]
     return [(stat.st_size, stat.st_mtime_ns) for stat in stats]

@@ -8,6 +8,7 @@ import click
 
 from byzflow.cli.outputs import print_note
 from byzflow.cli.stdout import print_result, reserve_stdout
+from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import replace_file
 
 
@@ -42,7 +43,7 @@ def command(
         raise click.UsageError("--claim prints the claim of one site: give it one file at most, and no --output")
     if update and (output is None or not output.exists()):
         raise click.UsageError("--update needs the description that it rewrites: name it with --output")
-    if output is not None and output.exists() and not update:
+    if output is not None and path_exists(output) and not update:
         raise click.UsageError(f"{output} exists: add --update, or use another name")
 
     from byzflow.config import config

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import os
 import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
+from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import replace_file
 from byzflow.errors import ByzflowError
 
@@ -42,7 +42,7 @@ def command(file: Path, preset: str) -> None:
     text = _name_dependent_keys(plan.read_preset(preset), plan.read_plan(preset))
     if file.suffix != ".toml":
         raise ByzflowError(f"{file}: the name must end in .toml, such as mine.toml")
-    if os.path.lexists(file):
+    if path_exists(file, follow_symlinks=False):
         raise ByzflowError(f"{file} exists already; choose another name, or move it away")
     try:
         replace_file(file, text)

@@ -12,6 +12,7 @@ import click
 
 from byzflow.cli.outputs import print_data, print_note
 from byzflow.cli.stdout import reserve_stdout
+from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import check_kind, replace_file
 from byzflow.common.text.json_text import json_text
 from byzflow.errors import ModelError, format_error, sanitize_line
@@ -55,7 +56,7 @@ def command(
     MODEL is the model.file of a run. DATA is a table, an image or an image folder. If DATA has labels, metrics are
     printed to stderr.
     """
-    if output is not None and output.exists() and any(output.samefile(path) for path in (data, model_file)):
+    if output is not None and path_exists(output) and any(output.samefile(path) for path in (data, model_file)):
         raise click.UsageError(f"--output would overwrite {output}: use another name")
     if output is not None:
         check_kind(output, "predictions")

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from logging import getLogger
 from pathlib import Path
 
+from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import replace_file, set_mode
 from byzflow.errors import ActorError
 
@@ -49,7 +50,7 @@ class Keys:
         if keys.key.stat().st_mode & 0o077:
             raise ActorError(f"{keys.key} can be read by others: chmod 600 {keys.key}")
         for path in (keys.folder, keys.certificate, keys.trusted, *keys.trusted.glob("*.crt")):
-            if path.exists() and path.stat().st_mode & 0o022:
+            if path_exists(path) and path.stat().st_mode & 0o022:
                 raise ActorError(f"{path} can be written by others, who could trust themselves: chmod go-w {path}")
         return keys
 
@@ -58,7 +59,7 @@ class Keys:
         """Make a key and its self-signed certificate. Raises ActorError for a bad name or an existing key."""
         _check_name(name)
         keys = cls(Path(folder))
-        if keys.key.exists():
+        if path_exists(keys.key):
             raise ActorError(f"{keys.key} already exists; name another folder, or remove it for a new identity")
         try:
             from cryptography import x509

@@ -16,6 +16,7 @@ from pathlib import Path
 from stat import S_IMODE
 from typing import BinaryIO
 
+from byzflow.common.files.lookup import is_regular_file, path_exists
 from byzflow.errors import SpecError
 
 log = getLogger("byzflow")
@@ -36,8 +37,8 @@ PATTERN_BY_KIND = {
 
 def check_kind(path: str | Path, kind: str) -> None:
     """Raise SpecError if the path is a file that holds something else than this kind of byzflow's output."""
-    with suppress(OSError):  # the writer reports a file that cannot be opened
-        if Path(path).is_file():  # a pipe can be read only once
+    if is_regular_file(path):  # a pipe can be read only once
+        with suppress(OSError):  # the writer reports a file that cannot be opened
             with Path(path).open("rb") as file:
                 start = file.read(MAX_START_BYTES)
             if not re.match(EMPTY, start) and not re.search(PATTERN_BY_KIND[kind], start):
@@ -52,13 +53,13 @@ def open_private(path: str, flags: int) -> int:
 def replace_file(path: Path, content: str | bytes, temporary_name: str = "", is_private: bool = False) -> None:
     """Write a whole file, or raise OSError and keep the old one. Links, permissions, pipes and devices stay."""
     data = content.replace("\n", os.linesep).encode() if isinstance(content, str) else content
-    if path.exists() and not (path.is_file() and os.access(path, os.W_OK)):
+    if path_exists(path) and not (is_regular_file(path) and os.access(path, os.W_OK)):
         path.write_bytes(data)  # raises for a file that is read-only
         return
     path = path.resolve()
     temporary = path.with_name(temporary_name or f".{path.name}.new")  # it replaces the file of a killed process
     with replace_through(temporary, path), open(temporary, "wb", opener=open_private if is_private else None) as file:
-        if path.exists():
+        if path_exists(path):
             copy_mode(path, temporary)
         file.write(data)
 
@@ -90,7 +91,7 @@ def link_or_copy(path: Path, name: Path) -> bool:
 
 def _copy_file(path: Path, name: Path) -> bool:
     """Copy a file with its permissions, or leave no copy. Return False if there is no file at `path`."""
-    if not path.exists():  # a system may refuse a link before it looks for the file
+    if not path_exists(path):  # a system may refuse a link before it looks for the file
         return False
     try:
         with path.open("rb") as source, name.open("wb") as target:
@@ -108,7 +109,7 @@ def keep_earlier_result(path: Path) -> Path:
     Both names may share their bytes, so the caller must not change the file in place.
     """
     names = (path.with_stem(f"{path.stem}-earlier{'' if number == 1 else f'-{number}'}") for number in count(1))
-    kept = next(name for name in names if not os.path.lexists(name) or _has_same_bytes(path, name))
+    kept = next(name for name in names if not path_exists(name, follow_symlinks=False) or _has_same_bytes(path, name))
     if not kept.exists():
         link_or_copy(path.resolve(), kept)
     log.warning("the earlier %s is kept as %s", path, kept.name)

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from urllib.parse import quote
 
+from byzflow.common.files.lookup import path_exists
 from byzflow.errors import FederationError
 from byzflow.ledger import INPUTS, Entry, Ledger, read_entries
 from byzflow.operators import ROUND_START, Operator, takes_round_start
@@ -28,7 +29,7 @@ class Ledgers:
     def check_unused(self) -> None:
         """Raise FederationError if there are rounds of an earlier run, because a ledger holds each round once."""
         for file in map(self.file, self.nodes):
-            if file.exists() and file.stat().st_size:
+            if path_exists(file) and file.stat().st_size:
                 raise FederationError(f"{file} holds rounds of an earlier run: resume that one, or use another folder")
 
     def rewind(self, done: int, max_unsaved: int) -> None:
@@ -36,11 +37,11 @@ class Ledgers:
 
         Raises FederationError if none is done, and the ledgers have more rounds than a kill leaves unsaved.
         """
-        for file in filter(Path.exists, map(self.file, self.nodes)):
+        for file in filter(path_exists, map(self.file, self.nodes)):
             if not done and any(isinstance(e, Entry) and e.round >= max_unsaved for e in read_entries(file)):
                 raise FederationError(f"{file} holds an earlier run, whose checkpoint is missing: use another folder")
         for node in self.nodes:
-            if self.file(node).exists():
+            if path_exists(self.file(node)):
                 self.open_ledger(node).rewind(done)
 
     def open_ledger(self, node: NodeId) -> Ledger:

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from byzflow.common.files import formats
+from byzflow.common.files.lookup import is_regular_file
 from byzflow.common.files.output_files import check_kind, copy_mode, cut_file
 from byzflow.errors import SpecError
 from byzflow.federation.round_report.record import RoundReport
@@ -217,7 +218,7 @@ def _read_rounds(path: Path, done: int) -> tuple[list[bytes], list[tuple[int, fl
 
 def _cut_rounds(path: Path, done: int, reports: Sequence[RoundReport], max_unsaved: int) -> int:
     """Keep only the complete lines of this run's rounds before `done`. Return the last one's round, or -1."""
-    if not path.is_file():
+    if not is_regular_file(path):
         return -1
     lines, kept = _read_rounds(path, done)
     # The seconds identify a run. Those of a server's last round may differ, since its checkpoint comes first.

@@ -10,6 +10,7 @@ from pathlib import Path
 from torch import Tensor
 
 from byzflow.aggregation.state import hash_tensors
+from byzflow.common.files.lookup import is_regular_file
 from byzflow.common.files.output_files import check_kind, keep_earlier_result
 from byzflow.errors import ModelError, NewerFormat, NotWritten
 from byzflow.learning.model_files.model_file import save_model
@@ -53,7 +54,7 @@ class ModelSlot:
                     self._earlier.replace(self._file)
 
     def _holds_other_result(self, arrays: Mapping[str, Tensor], is_end: bool) -> bool:
-        if not self._file.is_file() or self._identify() == self._written:
+        if not is_regular_file(self._file) or self._identify() == self._written:
             return False
         stored, metadata = self._read()
         if self._is_own_draft(metadata):

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from byzflow.common.files.lookup import is_regular_file
 from byzflow.common.files.output_files import append_bytes, cut_file
 from byzflow.records.round_audit import RoundAudit, list_participants
 from byzflow.records.tables import Line, shorten_line
@@ -40,7 +41,7 @@ def prepare_resume(path: Path, saved: Sequence[bytes], is_rewound: bool) -> tupl
     stay, as do other runs.
     """
     places = {_identify_line(line): place for place, line in enumerate(saved)}
-    lines = path.read_bytes().splitlines(keepends=True) if path.is_file() else []
+    lines = path.read_bytes().splitlines(keepends=True) if is_regular_file(path) else []
     later: list[bytes] = []
     while lines and _identify_line(lines[-1]) not in places:
         later.append(lines.pop())
