@@ -8,8 +8,9 @@ import pickle
 import random
 from collections import deque
 from collections.abc import Collection, Mapping
+from itertools import count
 from logging import getLogger
-from types import FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import FunctionType, GeneratorType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
@@ -75,6 +76,10 @@ class _Digester(pickle.Pickler):
             return NotImplemented if value is str else (str, (id(value),))
         if isinstance(value, MethodType | FunctionType | ModuleType) or is_strategy(value):
             return str, (id(value),)
+        if isinstance(value, count):
+            return str, (repr(value),)
+        if isinstance(value, GeneratorType) or type(value).__module__ == "itertools":
+            return str, (uuid4().hex,)  # nothing shows its position, so it counts as changed
         try:
             # Without the function that would rebuild it, and without the checks that pickle makes for that.
             _, arguments, *rest = value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
@@ -128,6 +133,8 @@ def _pack_value(value: Any) -> dict[str, Any]:
             return {kind: memory.ByNode({index: _pack_value(item) for index, item in enumerate(value)})}
         case dict() if all(isinstance(key, str | int) for key in value):
             return {"dict": memory.ByNode({key: _pack_value(item) for key, item in value.items()})}
+        case count() if numbers := _read_counter(value):
+            return {"count": _pack_value(numbers)}
         case torch.Tensor() if value.device != CPU:
             return {"on_gpu": {"value": value, "device": str(value.device)}}
         case None | bool() | int() | float() | str() | np.number() | np.bool_() | torch.Tensor():
@@ -135,6 +142,14 @@ def _pack_value(value: Any) -> dict[str, Any]:
         case np.ndarray() if value.dtype.kind in "fiub":
             return {"value": value}
     raise NotStorable(f"of type {type(value).__name__}")
+
+
+def _read_counter(counter: object) -> list[int | float]:
+    """Return the next value and the step, which only `repr` shows; nothing for other numbers than ints and floats."""
+    try:
+        return list(json.loads(f"[{repr(counter).removeprefix('count(').removesuffix(')')}]"))
+    except ValueError:
+        return []
 
 
 def _restore_attributes(owner: object, packed: Mapping[str, Any]) -> None:
@@ -164,6 +179,8 @@ def _unpack_value(packed: Mapping[str, Any], current: Any = None) -> Any:
             mapping.clear()
             mapping.update(pairs)
             return mapping
+        case "count":
+            return count(*_unpack_value(value))
         case "generator":
             current.bit_generator.state = json.loads(value)
         case "random":
