@@ -147,6 +147,7 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the owner handles interrupts
     for module in PRELOADED_MODULES:
         importlib.import_module(module)
+    system.fork_loader_workers()
     gc.collect()
     gc.freeze()  # so that children share this memory
     server = _ForkServer(owner_pid, requests)

@@ -7,6 +7,7 @@ import ctypes
 import errno
 import math
 import mmap
+import multiprocessing
 import os
 import socket
 import subprocess
@@ -30,7 +31,7 @@ MEMORY_POLL_S = 0.05
 
 def count_processors() -> int:
     """Return how many processors this process may use. A scheduler or a container may allow fewer than there are."""
-    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    count = os.process_cpu_count() or 1
     quotas = (*_read_cgroup_limits("cpu.max"), *_read_cgroup_limits("cpu.cfs_quota_us", "cpu.cfs_period_us"))
     for quota, period in quotas:
         if quota > 0:
@@ -136,6 +137,12 @@ def can_fork() -> bool:
     except OSError:
         return False
     return True
+
+
+def fork_loader_workers() -> None:
+    """Make fork this worker's start method, if it can. A new process would not find the classes of the script."""
+    if can_fork():
+        multiprocessing.set_start_method("fork", force=True)
 
 
 def create_memory_file() -> int:

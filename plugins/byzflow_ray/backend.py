@@ -19,6 +19,7 @@ from byzflow.actors.backend_api import (
     serve_link,
     unpickle_frame,
 )
+from byzflow.common.system import fork_loader_workers
 from byzflow.errors import ActorError, LinkClosed
 from byzflow_ray.cluster import join_cluster
 from byzflow_ray.tasks import MIN_AMOUNT, RayTasks, check_resources, get_resource_amounts
@@ -159,6 +160,7 @@ class Place:
         self._next_position = 0
 
     async def ready(self) -> None:
+        fork_loader_workers()
         self._link, inside = MemoryLink.pair(limit=0)
         self._serving = asyncio.create_task(serve_link(inside, LinkWorker(self._name)))
 

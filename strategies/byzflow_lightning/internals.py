@@ -25,11 +25,11 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".trainer.call", "_interrupt"),
     PrivateNames(".loops:_FitLoop", "_combined_loader _data_fetcher _data_source _restarting _should_accumulate"),
     PrivateNames(".loops:_FitLoop", "advance done on_advance_start on_run_end run setup_data"),
-    PrivateNames(".loops:_FitLoop", "_loaded_from_state_dict _resuming_from_checkpoint", since=(2, 6)),
+    PrivateNames(".loops:_FitLoop", "_loaded_from_state_dict _resuming_from_checkpoint"),
     PrivateNames(".loops:_TrainingEpochLoop", "_batches_that_stepped _results advance done on_run_start reset run"),
     PrivateNames(".loops:_TrainingEpochLoop", "automatic_optimization on_advance_end"),
-    PrivateNames(".loops:_TrainingEpochLoop", "_broadcast_sigterm_tensor", since=(2, 6)),
-    PrivateNames(".callbacks:WeightAveraging", "_average_model", since=(2, 6)),
+    PrivateNames(".loops:_TrainingEpochLoop", "_broadcast_sigterm_tensor"),
+    PrivateNames(".callbacks:WeightAveraging", "_average_model"),
     PrivateNames(".callbacks:EarlyStopping", "_run_early_stopping_check"),
     PrivateNames(".tuner.lr_finder", "_LRCallback"),
     PrivateNames(".loops:_EvaluationLoop", "_combined_loader _data_fetcher _data_source _results setup_data"),
@@ -44,7 +44,7 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".trainer.connectors.checkpoint_connector:_CheckpointConnector", "_loaded_checkpoint"),
     PrivateNames(".callbacks:ModelCheckpoint", "_last_checkpoint_saved _last_global_step_saved"),
     PrivateNames(".callbacks:ModelCheckpoint", "_save_last_checkpoint _save_topk_checkpoint"),
-    PrivateNames(".callbacks:ModelCheckpoint", "_defer_save_until_validation", since=(2, 6)),
+    PrivateNames(".callbacks:ModelCheckpoint", "_defer_save_until_validation"),
     PrivateNames(".loops:_FitLoop", "_combined_loader_states_to_load on_advance_end on_run_start skip"),
     PrivateNames(".utilities:CombinedLoader", "_load_state_dicts _state_dicts"),
     PrivateNames(".loops.fetchers:_PrefetchDataFetcher", "batches"),
@@ -67,10 +67,11 @@ EARLY_STOPPING_CHECK = "_run_early_stopping_check"
 SAVE_LAST_METHOD = "_save_last_checkpoint"
 SAVE_TOP_METHOD = "_save_topk_checkpoint"
 SIGTERM_HANDLER = "_sigterm_notifier_fn"
-SIGTERM_BROADCAST = "_broadcast_sigterm_tensor"  # older versions have none
+SIGTERM_BROADCAST = "_broadcast_sigterm_tensor"
 REQUEUE_HANDLER = "_slurm_sigusr_handler_fn"
 FIT_METHOD = "_fit_impl"
 STAGE_METHOD = "_run_stage"
+BEFORE_STEP_METHOD = "_after_closure"  # of a precision plugin. It runs the hooks and the clipping
 EVALUATION_END_METHOD = "_store_dataloader_outputs"  # it reduces the metrics of a loader
 KILL_METHOD = "_terminate_all"
 STEPPED_BATCHES_KEY = "_batches_that_stepped"
@@ -173,17 +174,6 @@ def get_ddp_options(strategy: Any) -> Any:
 def has_communication_hook(strategy: Any) -> bool:
     """Return whether a strategy was given `ddp_comm_hook`. Those for FSDP have no such option."""
     return getattr(strategy, "_ddp_comm_hook", None) is not None
-
-
-def call_before_optimizer_step(precision_plugin: Any, callback: Callable[[Any], None]) -> None:
-    """Call a function with the optimizer before each step, after the module's hooks and the clipping."""
-    after_closure = precision_plugin._after_closure
-
-    def run_hooks_and_callback(module: Any, optimizer: Any) -> None:
-        after_closure(module, optimizer)
-        callback(optimizer)
-
-    precision_plugin._after_closure = run_hooks_and_callback
 
 
 # The Trainer and its loops
@@ -293,8 +283,7 @@ def convert_combined_loaders(loop: Any, convert: Callable[[Any], Any]) -> None:
 def clear_restart_flags(loop: Any) -> None:
     """Let a loop that was loaded from a checkpoint run as if it had never stopped."""
     for name in ("_restarting", "_loaded_from_state_dict", "_resuming_from_checkpoint"):
-        if hasattr(loop, name):  # Lightning 2.4 has only the first
-            setattr(loop, name, False)
+        setattr(loop, name, False)
 
 
 # Logged values

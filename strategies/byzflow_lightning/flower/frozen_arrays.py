@@ -21,7 +21,7 @@ from byzflow.common.torch_internals import DispatchMode, skip_compiled_code
 from byzflow.errors import ModelError
 from byzflow.learning.model_files.checkpoint_model import compute_checksums, list_unsent_arrays, select_large_parameters
 from byzflow_lightning.batches import iter_leaves
-from byzflow_lightning.ddp.hooks import Method
+from byzflow_lightning.ddp.hooks import Method, set_attribute
 from byzflow_lightning.packages import Callback
 
 Fit = Callable[[int | None, list[Callback]], tuple[nn.Module, Message]]
@@ -97,12 +97,15 @@ class _RefuseRandomArrays(Callback):
     `modes` holds what watches the module, and is closed if the fit fails.
     """
 
+    _modes: ExitStack
+    _watch: _ReadWatch
+
     def __init__(self, received: Collection[str], trial: Mapping[str, str], modes: ExitStack) -> None:
         self._received = received
         self._trial = trial
-        self._modes = modes
         self._random: dict[str, str] = {}  # checksums
-        self._watch = _ReadWatch()
+        set_attribute(self, "_modes", modes)
+        set_attribute(self, "_watch", _ReadWatch())
         self._has_seen_loss = False
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:

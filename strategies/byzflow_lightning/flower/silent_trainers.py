@@ -1,9 +1,11 @@
-"""Trainers that write no files and print nothing."""
+"""Trainers that write no files and print nothing.
+
+They must stay picklable while they run: a loader's workers get them with `collate_fn=self.collate` of a data module.
+"""
 
 from __future__ import annotations
 
 import copy
-import inspect
 import logging
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,9 +18,11 @@ from typing import Any
 import torch
 
 from byzflow.common.global_rngs import fork_global_rngs
+from byzflow.common.type_hints import read_signature
 from byzflow.errors import ArgumentError, SpecError
 from byzflow.learning.randomness import randomize_global_rngs, seed_global_rngs
 from byzflow.operators import seeded
+from byzflow_lightning.ddp.hooks import do_nothing
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 LOGGER_NAMES = ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric")
@@ -39,7 +43,7 @@ class TrainerFactory:
 
         if not isinstance(options, Mapping):
             raise SpecError(f"trainer must be the arguments of a Trainer, as a dict, got {type(options).__name__}")
-        arguments = inspect.signature(import_module(INSTALLED_PACKAGES[0]).Trainer).parameters
+        arguments = read_signature(import_module(INSTALLED_PACKAGES[0]).Trainer).parameters
         for name in options.keys() - arguments.keys():
             similar = get_close_matches(str(name), arguments, n=1)
             advice = f"did you mean {similar[0]!r}?" if similar else "remove it"
@@ -68,7 +72,7 @@ class TrainerFactory:
                 options[switch] = any(isinstance(c, getattr(lightning.callbacks, kind)) for c in callbacks)
         trainer = lightning.Trainer(**options)
         if "logger" not in self.options and not trainer.barebones:
-            trainer.logger = _make_discarding_logger(lightning, trainer.default_root_dir)
+            trainer.logger = _make_discarding_logger(lightning.__name__, trainer.default_root_dir)
             trainer.enable_autolog_hparams = False
         return trainer
 
@@ -76,9 +80,8 @@ class TrainerFactory:
 def discard_output(trainer: Any, module: Any) -> None:
     """Let a Trainer write no logs and checkpoints, because another Trainer with the same arguments writes them."""
     if trainer.loggers:
-        lightning = import_module(str(find_lightning_package(module)))
-        trainer.logger = _make_discarding_logger(lightning, trainer.default_root_dir)
-    trainer.strategy.save_checkpoint = trainer.strategy.remove_checkpoint = lambda *arguments, **keywords: None
+        trainer.logger = _make_discarding_logger(str(find_lightning_package(module)), trainer.default_root_dir)
+    trainer.strategy.save_checkpoint = trainer.strategy.remove_checkpoint = do_nothing
     for callback in trainer.checkpoint_callbacks:
         if getattr(callback, "save_last", None) == "link":
             callback.save_last = True
@@ -92,14 +95,15 @@ def find_lightning_package(module: Any) -> str | None:
     return next((package for package in PACKAGES for path in paths if path.startswith(f"{package}.")), None)
 
 
-def _make_discarding_logger(lightning: ModuleType, folder: str) -> Any:
+def _make_discarding_logger(package: str, folder: str) -> Any:
     """Return a logger that writes nothing. `LearningRateMonitor` and modules that use `self.logger` need one."""
-    base = lightning.loggers.logger.DummyLogger
-
-    def copy_logger(logger: Any, memo: Any) -> Any:  # DummyLogger answers any unknown method with None
-        return type(logger)()
-
-    return type("DiscardingLogger", (base,), {"save_dir": folder, "log_dir": folder, "__deepcopy__": copy_logger})()
+    members = {
+        "save_dir": folder,
+        "log_dir": folder,
+        "__deepcopy__": lambda logger, memo: type(logger)(),  # DummyLogger answers any unknown method with None
+        "__reduce__": lambda logger: (_make_discarding_logger, (package, folder)),
+    }
+    return type("DiscardingLogger", (import_module(package).loggers.logger.DummyLogger,), members)()
 
 
 @contextmanager

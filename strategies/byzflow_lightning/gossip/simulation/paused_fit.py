@@ -24,6 +24,7 @@ from byzflow.errors import DataError, SpecError
 from byzflow.learning.randomness import seed_global_rngs
 from byzflow_lightning import internals
 from byzflow_lightning.batches import iter_leaves
+from byzflow_lightning.ddp.hooks import set_attribute
 from byzflow_lightning.flower.silent_trainers import silence
 
 Command = Literal["train", "finish", "abort"]
@@ -76,10 +77,11 @@ class PausedFit:
             trainer.fit_loop.max_epochs, trainer.fit_loop.epoch_loop.max_steps = -1, planned_steps or -1
         mixins = ((trainer.fit_loop, _FitLoopMixin), (trainer.fit_loop.epoch_loop, _EpochLoopMixin))
         for part, mixin in (*mixins, (trainer, _TrainerMixin)):
-            part.__class__, part.paused_fit = _make_mixin_subclass(part.__class__, mixin), self
+            part.__class__ = _make_mixin_subclass(part.__class__, mixin)
+            set_attribute(part, "paused_fit", self)
         arguments = {"datamodule" if is_datamodule(data) else "train_dataloaders": data}
         if state is not None:
-            trainer.strategy.load_checkpoint = lambda *path, **options: state["checkpoint"]
+            set_attribute(trainer.strategy, "load_checkpoint", lambda *path, **options: state["checkpoint"])
             arguments["ckpt_path"] = "checkpoint of the federation"
         run_fit = partial(self._run_fit, module, arguments)
         self._thread = threading.Thread(target=run_fit, name="byzflow-peer", daemon=True)
@@ -347,7 +349,12 @@ class _TrainerMixin:
 
 @cache
 def _make_mixin_subclass(base: type, mixin: type) -> type:
-    return type(base.__name__, (mixin, base), {})
+    """Return a subclass whose objects are pickled as plain ones, as for a loader's workers."""
+
+    def reduce_to_base(part: Any) -> tuple[Any, ...]:
+        return object.__new__, (base,), part.__getstate__()
+
+    return type(base.__name__, (mixin, base), {"__reduce__": reduce_to_base})
 
 
 def is_datamodule(data: Any) -> bool:

@@ -20,6 +20,7 @@ from byzflow.federation.nodes import LearnerNode
 from byzflow.learning.learner import Learner
 from byzflow.learning.model_vector import check_finite
 from byzflow_lightning import internals
+from byzflow_lightning.ddp.hooks import Method, wrap_method
 from byzflow_lightning.ddp.scores.monitors import add_robust_copies
 from byzflow_lightning.flower.silent_trainers import TrainerFactory, discard_output, silence
 from byzflow_lightning.gossip.simulation.paused_fit import PausedFit, find_loader_generators, is_datamodule
@@ -247,14 +248,14 @@ def _move_test_data(test: Any, parameter: Tensor, trainer: Any) -> Any:
 
 def _track_optimizer_steps(trainer: Any, learner: Learner) -> None:
     """Keep the learner's last batch and counts up to date, and drop gradients that are not finite."""
-    plugin, strategy = trainer.precision_plugin, trainer.strategy
-    on_train_batch_start = strategy.on_train_batch_start
+    plugin = trainer.precision_plugin
 
-    def note_batch(batch: Any, *arguments: Any) -> None:
+    def note_batch(on_train_batch_start: Method, batch: Any, *arguments: Any) -> None:
         learner.last_batch = batch
         on_train_batch_start(batch, *arguments)
 
-    def drop_nonfinite_gradients(optimizer: Any) -> None:
+    def drop_nonfinite_gradients(run_hooks: Method, module: Any, optimizer: Any) -> None:
+        run_hooks(module, optimizer)  # they may repair the gradients
         learner.steps += 1
         parameters = [p for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
         gradients = (p.grad.coalesce().values() if p.grad.is_sparse else p.grad for p in parameters)
@@ -264,5 +265,5 @@ def _track_optimizer_steps(trainer: Any, learner: Learner) -> None:
             for parameter in parameters:
                 parameter.grad = None
 
-    internals.call_before_optimizer_step(plugin, drop_nonfinite_gradients)  # the module's hooks may repair them first
-    strategy.on_train_batch_start = note_batch
+    wrap_method(plugin, internals.BEFORE_STEP_METHOD, drop_nonfinite_gradients)
+    wrap_method(trainer.strategy, "on_train_batch_start", note_batch)
