@@ -1,4 +1,4 @@
-"""Robust training for Lightning (lightning or pytorch_lightning >= 2.4), and Lightning for Flower.
+"""Robust training for Lightning (lightning or pytorch_lightning >= 2.6), and Lightning for Flower.
 Importing this package imports neither lightning nor torch."""
 
 from __future__ import annotations

@@ -96,7 +96,7 @@ CALLBACKS = {
 }
 AXES = {
     "scheduler": [*SCHEDULERS],
-    "callback": [name for name in CALLBACKS if name != "ema" or hasattr(callbacks, "EMAWeightAveraging")],
+    "callback": list(CALLBACKS),
     "place": ["first", "last"],
     "kind": ["RobustGossip", "WarmingUp"],
 }

@@ -608,9 +608,7 @@ class SelfCopyingNet(NetWithBadBatches):
 def train_with_weight_averaging() -> dict[str, bool]:
     """Callbacks that average weights, beside a rank that sends NaN."""
     reports = {}
-    averaging = [callbacks.StochasticWeightAveraging(0.01, swa_epoch_start=1)]
-    if hasattr(callbacks, "EMAWeightAveraging"):  # from Lightning 2.6 on
-        averaging.append(callbacks.EMAWeightAveraging(decay=0.5))
+    averaging = callbacks.StochasticWeightAveraging(0.01, swa_epoch_start=1), callbacks.EMAWeightAveraging(decay=0.5)
     for callback in averaging:
         module = build_seeded(lambda: SelfCopyingNet(False))
         fit_on_ranks(module, {}, {"max_epochs": 3}, RobustDDP(f=1), callback)

@@ -10,7 +10,6 @@ from tests.lightning import gossip_sites as sites
 from tests.lightning.gossip_sites import fit_sites, make_modules
 
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.medium]  # Lightning's advice and deprecations
-needs_averaging = pytest.mark.skipif(not hasattr(callbacks, "EMAWeightAveraging"), reason="needs Lightning 2.6")
 
 
 def read_model(file):
@@ -59,7 +58,7 @@ def test_periodic_checkpoints_keep_the_training_and_best_ones_a_mixed_model(tmp_
 
 
 @pytest.mark.parametrize("monitor", [None, "loss"])
-@pytest.mark.parametrize("has_average", [False, pytest.param(True, marks=needs_averaging)])
+@pytest.mark.parametrize("has_average", [False, True])
 def test_a_resume_from_either_kind_of_checkpoint_changes_nothing(monitor, has_average, tmp_path):
     def fit(folder, **settings):
         def make_callbacks(index):
@@ -75,7 +74,6 @@ def test_a_resume_from_either_kind_of_checkpoint_changes_nothing(monitor, has_av
     torch.testing.assert_close(resumed.float(), unbroken.float())
 
 
-@needs_averaging
 def test_a_periodic_checkpoint_has_an_average_with_the_steps_since_the_last_mix(tmp_path):
     def make_callbacks(index):
         saver = callbacks.ModelCheckpoint(tmp_path / str(index), "{step}", save_top_k=-1, every_n_train_steps=2)

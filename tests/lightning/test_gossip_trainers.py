@@ -19,7 +19,6 @@ from tests.lightning.gossip_sites import fit_sites, make_batches, make_modules
 from tests.tiers import weekly_case
 
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.medium]  # Lightning's advice and deprecations
-needs_averaging = pytest.mark.skipif(not hasattr(callbacks, "EMAWeightAveraging"), reason="needs Lightning 2.6")
 
 
 def list_warnings(caplog):
@@ -67,7 +66,6 @@ def draw_pairs():
     return cases
 
 
-@needs_averaging
 @pytest.mark.parametrize(("kind", "setting", "callback"), draw_pairs())
 def test_healthy_peers_end_with_one_model_near_the_plain_mean(kind, setting, callback, tmp_path, caplog):
     def fit(name, **options):
@@ -123,7 +121,7 @@ def test_batches_that_accumulate_by_hand_are_no_steps():
     assert count_rounds(fit_sites(make_modules(Accumulating), gossip={"every_n_steps": 4})) == [2] * 3
 
 
-@pytest.mark.parametrize("has_average", [False, pytest.param(True, marks=needs_averaging)])
+@pytest.mark.parametrize("has_average", [False, True])
 def test_validation_and_best_checkpoints_between_mixes_get_a_common_model(has_average, tmp_path):
     def make_callbacks(index):
         options = {"monitor": "loss", "save_top_k": -1, "save_weights_only": not has_average}
@@ -395,7 +393,6 @@ class Pickling(callbacks.Callback):
         pickle.dumps(trainer)
 
 
-@needs_averaging
 def test_a_running_trainer_can_be_pickled_and_a_finished_one_is_as_before():
     results = fit_sites(make_modules(sites.Plain), lambda index: [callbacks.WeightAveraging(), Pickling()])
     assert "lightning_module_state_dict" not in vars(results[0][0].strategy)
@@ -515,7 +512,6 @@ def test_a_resumed_run_keeps_the_edit_of_one_number_in_a_large_array(monitor, tm
     assert caplog.text.count("(table)") == (3 if monitor else 0)  # only a best checkpoint loses steps
 
 
-@needs_averaging
 def test_an_average_of_the_own_model_follows_each_step():
     gossip = {"between_mixes": "own", "every_n_steps": 99}
     results = fit_sites(
@@ -524,7 +520,6 @@ def test_an_average_of_the_own_model_follows_each_step():
     assert [trainer.global_step for trainer, _ in results] == [4 * sites.BATCHES] * 3
 
 
-@needs_averaging
 def test_a_run_that_stops_before_its_first_average_keeps_its_training():
     stop = callbacks.LambdaCallback(on_train_epoch_end=lambda trainer, _: setattr(trainer, "should_stop", True))
     averaged, plain = make_modules(sites.Plain), make_modules(sites.Plain)
@@ -533,7 +528,6 @@ def test_a_run_that_stops_before_its_first_average_keeps_its_training():
     assert are_equal([*averaged, plain[0]])
 
 
-@needs_averaging
 def test_an_average_that_resumes_between_mixes_counts_all_steps(tmp_path):
     def make_callbacks(index):
         return [callbacks.WeightAveraging(), callbacks.ModelCheckpoint(tmp_path / str(index), "{step}", save_top_k=-1)]
@@ -544,7 +538,6 @@ def test_an_average_that_resumes_between_mixes_counts_all_steps(tmp_path):
     assert torch.load(tmp_path / "0" / "step=16.ckpt")["averaging_state"]["n_averaged"] == 16
 
 
-@needs_averaging
 def test_an_average_of_adapters_keeps_the_steps_between_its_last_mix_and_a_stop():
     class Filtered(sites.Plain):
         def setup(self, stage):

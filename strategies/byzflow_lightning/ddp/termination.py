@@ -41,8 +41,7 @@ class Termination:
         self._is_spawned = internals.is_spawned_rank(trainer)
         if trainer.state.fn != "predict":  # there, ranks agree on nothing
             patches.wrap(self._connector, internals.SIGTERM_HANDLER, self._note_signal)
-            if hasattr(trainer.fit_loop.epoch_loop, internals.SIGTERM_BROADCAST):
-                patches.wrap(trainer.fit_loop.epoch_loop, internals.SIGTERM_BROADCAST, self._stop_if_agreed)
+            patches.wrap(trainer.fit_loop.epoch_loop, internals.SIGTERM_BROADCAST, self._stop_if_agreed)
             if self._is_spawned:
                 patches.wrap(trainer, internals.STAGE_METHOD, self._run_spawned_stage)
 

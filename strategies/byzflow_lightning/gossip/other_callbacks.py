@@ -16,7 +16,7 @@ log = getLogger("byzflow")
 
 
 def find_callbacks(trainer: Any, *classes: str) -> list[Any]:
-    """Return the callbacks of these classes, from either package and any version of Lightning."""
+    """Return the callbacks of these classes, from either package of Lightning."""
     return [
         callback
         for callback in trainer.callbacks
