@@ -23,6 +23,7 @@ from torch import Tensor
 
 from byzflow.common.arrays.numerics import view_as_bytes
 from byzflow.common.files import formats
+from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import link_or_copy, replace_through, set_mode
 from byzflow.common.system import sync_folder
 from byzflow.engine.extras import PerRow
@@ -217,7 +218,7 @@ def as_checkpoint_error(source: object) -> Iterator[None]:
 
 def has_checkpoint(path: str | Path) -> bool:
     """Return whether there is a checkpoint, or one before it."""
-    return Path(path).exists() or get_previous_path(Path(path)).exists()
+    return path_exists(path) or path_exists(get_previous_path(Path(path)))
 
 
 def get_previous_path(path: Path) -> Path:

@@ -26,6 +26,7 @@ from byzflow.checkpoints.run_folder import (
     read_abandoned,
     read_suspect_history,
 )
+from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import link_or_copy, replace_file
 from byzflow.common.system import sync_folder
 from byzflow.errors import CheckpointError, NotWritten
@@ -77,7 +78,7 @@ def write_folder(checkpoint: Path, saved: Mapping[str, Any], folder: Path, last_
         for number in kept:
             if number <= last_kept:
                 link_or_copy(kept[number], get_kept_folder(file) / kept[number].name)
-        if history_bytes and (history := get_history_path(checkpoint)).exists():
+        if history_bytes and path_exists(history := get_history_path(checkpoint)):
             start = history.read_bytes()[:history_bytes]
             replace_file(get_history_path(file), start, is_private=True)  # no link: the new run appends
         save_state(file, saved)

@@ -5,19 +5,19 @@ The kept rounds lie in a folder beside the newest checkpoint. Each is a second n
 
 from __future__ import annotations
 
-import os
 import re
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from itertools import count
+from itertools import chain, count
 from pathlib import Path
 from typing import Any
 
 from byzflow.aggregation import state as files
 from byzflow.checkpoints.history_file import HistoryFile, get_history_path
 from byzflow.checkpoints.lock import RunLock, identify_version
+from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import link_or_copy
 from byzflow.errors import CheckpointError, FederationError, NewerFormat, NotWritten
 from byzflow.verdicts.suspect_history import SuspectHistory
@@ -136,7 +136,7 @@ class RunFolder:
         with suppress(CheckpointError), files.as_checkpoint_error(file):
             rounds = int(upgrade_checkpoint(files.load_state(file))["rounds"])
             kept = file.with_name(f"{file.name}.after-{rounds}-rounds")
-        source = file if file.exists() else files.get_previous_path(file)
+        source = file if path_exists(file) else files.get_previous_path(file)
         if not (kept.exists() and kept.samefile(source)):
             kept = find_free_name(kept)
         try:
@@ -228,7 +228,7 @@ def select_outdated_rounds(rounds: Collection[int], newest: int) -> list[int]:
 def find_free_name(path: Path) -> Path:
     """Return the path, or if it exists, the first free one with a number."""
     numbered = (path.with_stem(f"{path.stem}-{number}") for number in count(2))
-    return next(name for name in numbered if not os.path.lexists(name)) if os.path.lexists(path) else path
+    return next(name for name in chain([path], numbered) if not path_exists(name, follow_symlinks=False))
 
 
 def read_abandoned(saved: Mapping[str, Any]) -> tuple[int, ...]:

@@ -17,6 +17,7 @@ from byzflow.aggregation.state import as_checkpoint_error, has_checkpoint
 from byzflow.checkpoints.global_model import GLOBAL_MODEL_FILE, encode_global_model
 from byzflow.checkpoints.run_folder import ACCOUNTANT, DISCARDED, FLOWER_FILE, RunFolder, WarnOnce
 from byzflow.common.arrays.partial_state import FROZEN_KEY
+from byzflow.common.files.lookup import is_regular_file
 from byzflow.common.files.output_files import keep_earlier_result, replace_file
 from byzflow.errors import CheckpointError, FederationError, NotWritten
 from byzflow.verdicts.recovery import format_exclusion
@@ -64,7 +65,7 @@ class _ModelFile:
         """Raises NotWritten."""
         content = encode_global_model(arrays)
         try:
-            if not self.sha256 and self._path.is_file():
+            if not self.sha256 and is_regular_file(self._path):
                 keep_earlier_result(self._path)
             replace_file(self._path, content)
         except OSError as error:
