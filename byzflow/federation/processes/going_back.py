@@ -10,6 +10,7 @@ from typing import Any
 
 from byzflow.aggregation.monitor import suspects
 from byzflow.checkpoints.run_folder import NOTES, find_free_name, make_notes
+from byzflow.common.files.lookup import is_regular_file
 from byzflow.common.files.output_files import copy_mode, replace_file
 from byzflow.common.text.name_lists import node_sort_key
 from byzflow.errors import NotWritten
@@ -39,7 +40,7 @@ class GoingBack:
         rounds_file = self._deployment.rounds_file
         if writer is not None and self._saver.is_model_abandoned():
             say(f"the model of the abandoned rounds is now {self._keep_file(Path(writer.file), is_copy=False)}")
-        if self._abandoned and rounds_file is not None and Path(rounds_file).is_file():
+        if self._abandoned and rounds_file is not None and is_regular_file(rounds_file):
             say(f"the abandoned rounds stay in {self._keep_file(Path(rounds_file), is_copy=True)}")
 
     def _keep_file(self, file: Path, is_copy: bool) -> Path:
