@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -15,6 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.common.type_hints import read_signature
 from byzflow.errors import DataError, SpecError, suggest_names
 from byzflow.layout import create_on_cpu
 from byzflow.learning.description.schema import Description
@@ -178,7 +178,7 @@ def load(name: str, root: str | Path = "./data", **options: Any) -> Split:
     if key not in DATASETS:
         raise SpecError(f"unknown dataset {name!r}; {suggest_names(name, DATASETS)}")
     load_dataset = DATASETS[key]
-    parameters = inspect.signature(load_dataset).parameters
+    parameters = read_signature(load_dataset).parameters
     if unknown := sorted(options.keys() - (parameters.keys() - {"root"})):
         raise SpecError(f"dataset {name}: unknown option {unknown[0]!r}; {suggest_names(unknown[0], parameters)}")
     return load_dataset(**options, **({"root": Path(root)} if "root" in parameters else {}))
@@ -268,5 +268,5 @@ DATASETS: dict[str, Callable[..., Split]] = {
     "emnist": _EMNIST["balanced"],
     **{f"emnist_{split}": load_split for split, load_split in _EMNIST.items()},
 }
-OPTIONS = dict.fromkeys(name for loader in DATASETS.values() for name in inspect.signature(loader).parameters)
+OPTIONS = dict.fromkeys(name for loader in DATASETS.values() for name in read_signature(loader).parameters)
 """The options of all data sets, in order. Each but the seed is a key of `[data]` in a configuration."""
