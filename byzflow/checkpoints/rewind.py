@@ -29,6 +29,7 @@ from byzflow.checkpoints.run_folder import (
     read_exclusions,
     read_suspect_history,
 )
+from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import link_or_copy, replace_file
 from byzflow.common.system import sync_folder
 from byzflow.errors import CheckpointError, NotWritten
@@ -96,7 +97,7 @@ def write_folder(
             if number <= last_kept:
                 _copy_kept_round(kept[number], get_kept_folder(file) / kept[number].name, erase)
         record_outputs(file, [*read_outputs(checkpoint), checkpoint.parent])
-        if history_bytes and (history := get_history_path(checkpoint)).exists():
+        if history_bytes and path_exists(history := get_history_path(checkpoint)):
             start = history.read_bytes()[:history_bytes]
             replace_file(get_history_path(file), start, is_private=True)  # no link: the new run appends
         save_state(file, saved)

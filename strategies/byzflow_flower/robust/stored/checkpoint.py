@@ -17,6 +17,7 @@ from byzflow.checkpoints import global_model
 from byzflow.checkpoints.exclusions import EXCLUDED
 from byzflow.checkpoints.run_folder import ACCOUNTANT, DISCARDED, FLOWER_FILE, RunFolder, WarnOnce, read_exclusions
 from byzflow.common.arrays.partial_state import FROZEN_KEY
+from byzflow.common.files.lookup import is_regular_file
 from byzflow.common.files.output_files import keep_earlier_result, replace_file
 from byzflow.errors import CheckpointError, FederationError, NotWritten
 from byzflow_flower.arrays.npy import encode_array
@@ -55,7 +56,7 @@ class _ModelFile:
         """Raises NotWritten."""
         content = global_model.encode_global_model(arrays)
         try:
-            if not self.sha256 and self._path.is_file():
+            if not self.sha256 and is_regular_file(self._path):
                 keep_earlier_result(self._path)
             replace_file(self._path, content)
         except OSError as error:
