@@ -34,7 +34,7 @@ MODEL_NAMES = (
     PrivateNames("torch.cuda", "_lazy_seed_tracker", is_optional=True),
 )
 DISTRIBUTED_NAMES = (
-    PrivateNames("torch:Tensor", "_backward_hooks _version"),
+    PrivateNames("torch:Tensor", "_backward_hooks _post_accumulate_grad_hooks _version"),
     PrivateNames("torch:_C._functions.TanhBackward0", "_raw_saved_result"),
     PrivateNames("torch.autograd:Variable._execution_engine", "queue_callback"),
     PrivateNames("torch.nn.modules.batchnorm", "_NormBase"),
@@ -235,6 +235,17 @@ def register_first_hook(tensor: Any, hook: Callable[[Tensor], None]) -> Any:
     for key in list(hooks)[:-1]:
         hooks[key] = hooks.pop(key)  # autograd ignores `move_to_end`
     return handle
+
+
+def list_gradient_hooks(parameter: Any) -> list[dict[int, Any]]:
+    """Return the tables of the hooks that get a parameter's gradient: its own, and those of the node that adds it."""
+    if not parameter.requires_grad:
+        return []
+    with torch.enable_grad():
+        handle = torch.autograd.graph.get_gradient_edge(parameter).node.register_hook(lambda *_: None)
+    handle.remove()  # only a handle leads to the table of a node
+    tables = parameter._backward_hooks, parameter._post_accumulate_grad_hooks, handle.hooks_dict_ref()
+    return list(filter(None, tables))
 
 
 class DispatchMode(TorchDispatchMode):

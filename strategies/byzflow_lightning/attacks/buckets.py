@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from byzflow.errors import SpecError
 from byzflow_lightning.reducer.exchange.overlap import make_future
-from byzflow_lightning.reducer.exchange.replica import ReduceBucket
+from byzflow_lightning.reducer.exchange.replica import ReduceBucket, view_gradients
 from byzflow_lightning.reducer.program_collectives import hide_collectives
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
@@ -41,7 +41,7 @@ class HeldBuckets:
     def _reduce_held(self, held: list[tuple[Any, torch.futures.Future[Tensor]]]) -> None:
         gradients: dict[Tensor, Tensor] = {}
         for bucket, _ in held:
-            gradients |= _view_gradients(bucket)
+            gradients |= view_gradients(bucket)
         self._change_gradient(gradients)
         reductions = [self._reduce_bucket(bucket) for bucket, _ in held]  # a robust one ends with the last bucket
         for (_, result), reduction in zip(held, reductions, strict=True):
@@ -58,12 +58,3 @@ def intercept_gradients(ddp: DistributedDataParallel, reducer: RobustReducer | N
         ddp.register_comm_hook(None, lambda _, bucket: hook(bucket))
     except RuntimeError:
         raise SpecError("AttackedDDP needs DDP's communication hook, and the model has one: remove that") from None
-
-
-def _view_gradients(bucket: Any) -> dict[Tensor, Tensor]:
-    """DDP stores each gradient with its parameter's strides, such as channels last, which `gradients` ignores."""
-    views = {}
-    for parameter, gradient in zip(bucket.parameters(), bucket.gradients(), strict=True):
-        strides = torch.empty_like(parameter, device="meta").stride()
-        views[parameter] = gradient.as_strided(parameter.shape, strides)
-    return views

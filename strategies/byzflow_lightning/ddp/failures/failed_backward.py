@@ -6,12 +6,14 @@ DistributedDataParallel expects a gradient for each parameter, and the other ran
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from traceback import walk_tb
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import get_gradient_edge
 from torch.nn.parallel import DistributedDataParallel
 
 from byzflow.common.torch_internals import free_saved_tensors, list_graph_leaves, list_graph_nodes
@@ -21,11 +23,16 @@ class BackwardTracker:
     """Tracks which parameters of a model have their gradient in the current backward pass."""
 
     def __init__(self, model: DistributedDataParallel) -> None:
-        """Watch the parameters until `release`. This costs less than a microsecond for each one."""
+        """Watch the parameters until `release`. This costs about two microseconds for each one."""
         self._model = model
         self._ready_ids: set[int] = set()
-        trainable: list[Any] = [p for p in model.parameters() if p.requires_grad]
-        self._hooks = [p.register_post_accumulate_grad_hook(lambda p: self._ready_ids.add(id(p))) for p in trainable]
+        # DDP's own hook is on the same node, so a parameter counts as ready only if the program's hooks have passed.
+        with torch.enable_grad():
+            self._nodes = {id(p): get_gradient_edge(p).node for p in model.parameters() if p.requires_grad}
+        self._hooks = [node.register_hook(partial(self._note_gradient, key)) for key, node in self._nodes.items()]
+
+    def _note_gradient(self, parameter_id: int, *_: Any) -> None:
+        self._ready_ids.add(parameter_id)
 
     def begin_backward(self) -> None:
         self._ready_ids.clear()
@@ -48,6 +55,7 @@ class BackwardTracker:
     def release(self) -> None:
         for hook in self._hooks:
             hook.remove()
+        self._nodes.clear()
 
 
 def clear_error_frames(error: BaseException) -> None:

@@ -83,14 +83,22 @@ class FlatBuffers:
         `changes` has the result of `read_changes` of each rank, and a change on any rank counts. The coordinates are a
         mask over the flat vector, or a slice if all buffers have changed.
         """
-        width = -(-len(self.names) // 8)  # bytes for one bit of each buffer
-        bits = np.stack([np.frombuffer(claim[:width].ljust(width, b"\0"), np.uint8) for claim in changes])
-        is_changed = np.unpackbits(bits, axis=1, count=len(self.names)).any(0)
+        is_changed = self._unpack_changes(changes).any(0)
         if is_changed.all():
             return slice(None)
         if is_changed.any():
             return is_changed.repeat(self.sizes)
         return None
+
+    def count_changes(self, changes: list[bytes]) -> dict[str, int]:
+        """Return the changed buffers, each with the number of these results of `read_changes` that have it."""
+        counts = self._unpack_changes(changes).sum(0).tolist()
+        return dict(compress(zip(self.names, counts, strict=True), counts))
+
+    def _unpack_changes(self, changes: list[bytes]) -> NDArray[np.uint8]:
+        width = -(-len(self.names) // 8)  # bytes for one bit of each buffer
+        bits = np.frombuffer(b"".join([claim[:width].ljust(width, b"\0") for claim in changes]), np.uint8)
+        return np.unpackbits(bits.reshape(-1, width), axis=1, count=len(self.names))
 
     def list_names(self, coordinates: Any) -> list[str]:
         """Return the buffers at a result of `select_coordinates`."""

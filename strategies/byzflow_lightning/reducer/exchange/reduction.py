@@ -9,6 +9,9 @@ from torch import Tensor, nan
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.step_audit import DATA_ENDED, NO_BATCH, NONFINITE, StepAudit
 
+OwnGradients = Iterable[tuple[str, Tensor, Tensor | None]]
+"""The name, this rank's gradient and the parameter, which FSDP lacks. It is a generator, since few steps read it."""
+
 
 @dataclass(frozen=True)
 class Reduction:

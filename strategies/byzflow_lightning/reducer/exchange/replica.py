@@ -16,7 +16,7 @@ from byzflow.errors import SpecError
 from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer.buffers.agreement import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.exchange.overlap import Overlap, make_future
-from byzflow_lightning.reducer.exchange.reduction import RankStatus, Reduction
+from byzflow_lightning.reducer.exchange.reduction import OwnGradients, RankStatus, Reduction
 from byzflow_lightning.reducer.messages import exchange_messages
 from byzflow_lightning.reducer.program_collectives import hide_collectives
 
@@ -55,6 +55,15 @@ def find_ddp_modules(model: nn.Module) -> list[tuple[DistributedDataParallel, nn
     return pairs
 
 
+def view_gradients(bucket: Any) -> dict[Tensor, Tensor]:
+    """DDP stores each gradient with its parameter's strides, such as channels last, which `gradients` ignores."""
+    views = {}
+    for parameter, gradient in zip(bucket.parameters(), bucket.gradients(), strict=True):
+        strides = torch.empty_like(parameter, device="meta").stride()
+        views[parameter] = gradient.as_strided(parameter.shape, strides)
+    return views
+
+
 class Replica:
     """The parameters and buffers of one DistributedDataParallel, and its communication hook.
 
@@ -70,6 +79,7 @@ class Replica:
         overlap: Overlap | None,
         own: RankStatus,
         on_backward: Callable[[Replica, bool], None],
+        note_gradients: Callable[[OwnGradients], None],
         buffer_rule: BufferRule = None,
     ) -> None:
         """Replace DDP's reduction of gradients and its broadcast of buffers. Every rank must call this."""
@@ -86,6 +96,10 @@ class Replica:
         self.parameters: list[Tensor] = list(ddp.parameters())
         self.checks: list[Any] = []  # `ReplicaCheck`s, which the reducer runs
         self.replay: Any = None  # a `ReplayCheck`, likewise
+        self.hook_watch: Any = None  # a `HookWatch`, likewise
+        self._names = {id(p): name for name, p in module.named_parameters()}
+        self._note_gradients = note_gradients
+        self._unfinalized: list[Any] = []  # the buckets of this pass, if the program calls `finalize_backward`
         self.ids = set(map(id, self.parameters))
         self.frozen = [p for p in self.parameters if not p.requires_grad]  # DDP reduces all others
         self._mark_unusable, self._on_backward = own.mark_unusable, on_backward
@@ -117,6 +131,20 @@ class Replica:
             return []
         return [Reduction(self.overlap.audit, self.group, self.overlap, self.parameters, self.overlap.audit.skipped)]
 
+    def copy_aggregate_to_buckets(self) -> None:
+        """Prepare for the program's `finalize_backward`, which copies the buckets over the gradients."""
+        ddp = self.ddp()
+        for bucket in self._unfinalized:
+            for parameter, view in view_gradients(bucket).items():
+                if parameter.grad is not None and parameter.grad.data_ptr() != view.data_ptr():
+                    view.copy_(parameter.grad.detach())
+                    if ddp is not None and ddp.gradient_as_bucket_view:  # only other ranks have used it
+                        parameter.grad = view
+
+    def _iter_own_gradients(self, bucket: Any) -> OwnGradients:
+        for parameter, gradient in zip(bucket.parameters(), bucket.gradients(), strict=True):
+            yield self._names.get(id(parameter), ""), gradient, parameter
+
     def _sync_buffers_before_forward(self, ddp: DistributedDataParallel) -> None:
         """Write the agreed buffers when DDP would broadcast. An evaluation sends nothing, as one rank may run it."""
         if ddp is not self.ddp() or not self.buffers.shared:
@@ -132,8 +160,9 @@ class Replica:
 
     @hide_collectives
     def _reduce_bucket(self, bucket: Any) -> torch.futures.Future[Tensor]:
+        ddp = self.ddp()
         if bucket.index() == 0:
-            ddp = self.ddp()
+            self._unfinalized = []
             if ddp is not None and torch_internals.is_within_join(ddp):
                 hint = "give all ranks as many batches, and set has_usable_gradient = False for a repeated one"
                 raise SpecError(f"robust reduction does not work within DDP's join(): {hint}")
@@ -145,7 +174,10 @@ class Replica:
             self.buffers.start_copy()
         if self.overlap is not None:
             self._mark_unusable(buffer)
+            self._note_gradients(self._iter_own_gradients(bucket))
             return self.overlap.send_bucket(bucket)
+        if getattr(ddp, "require_manual_backward_finalization", False):  # torch has it since 2.16
+            self._unfinalized.append(bucket)
         future = make_future(buffer.device)
         future.set_result(buffer)
         return future

@@ -18,12 +18,13 @@ from torch import Tensor, nn
 
 from byzflow import Aggregation
 from byzflow.common import torch_internals
+from byzflow.engine.sketch import Placement
 from byzflow.errors import RowsError, SpecError
 from byzflow_lightning.reducer.buffers.agreement import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.exchange.collectives import Shards
 from byzflow_lightning.reducer.exchange.placements import aggregate_placed, list_fsdp_chunks, place_fsdp_shard
 from byzflow_lightning.reducer.exchange.rank_history import BackwardAggregation
-from byzflow_lightning.reducer.exchange.reduction import RankStatus, Reduction
+from byzflow_lightning.reducer.exchange.reduction import OwnGradients, RankStatus, Reduction
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device, get_device_mesh
 from byzflow_lightning.reducer.gathers import all_gather_rows, gather_over_replicas, round_up_to_multiple
 from byzflow_lightning.reducer.step_audit import StepAudit, is_mostly_padding
@@ -73,12 +74,14 @@ class ShardReducer:
         f: int,
         own: RankStatus,
         on_backward: Callable[[ShardReducer, bool], None],
+        note_gradients: Callable[[OwnGradients], None],
         buffer_rule: BufferRule = None,
     ) -> None:
         """Replace FSDP's reduction. `on_backward` runs before each module is reduced. Every rank must call this."""
         self.aggregate = aggregate
         self._create_shards = create_shards
         self._mark_unusable, self._on_backward = own.mark_unusable, on_backward
+        self._note_gradients = note_gradients
         is_shared = f > 0  # FSDP broadcasts no buffers, so this only lets them be repaired
         self.buffers = BufferAgreement(self.model, f, self.group, is_shared, rule=buffer_rule)
         unit_ids = set(map(id, self._fsdp2_modules))  # `==` on a metric of torchmetrics is always true
@@ -107,6 +110,11 @@ class ShardReducer:
         """Write the aggregate of this rank's shard to the output. `name` and `chunks` describe the module."""
         if op not in (dist.ReduceOp.AVG, dist.ReduceOp.SUM):
             raise SpecError("robust FSDP supports no gradient divide factor: remove set_gradient_divide_factor")
+        if not torch_internals.is_in_backward():  # nothing would tell when the step has ended
+            raise SpecError(
+                "robust FSDP must reduce the gradients within backward(): remove set_manual_backward_finalization and "
+                "finalize_backward, and call set_requires_gradient_sync(True) before the last backward() of a step"
+            )
         self._on_backward(self, True)  # any module may be the last one
         start, n = time.perf_counter(), group.size()
         self._mark_unusable(input_tensor)
@@ -115,6 +123,7 @@ class ShardReducer:
         index = len(self._results)
         state = self.aggregate.load_state(index)
         placement = place_fsdp_shard(name, chunks, len(received) // n, n, group.rank())
+        self._note_gradients(_iter_own_gradients(input_tensor, placement, n))
         aggregate = partial(aggregate_placed, partial(self.aggregate, index=index), placement)
         try:
             result = self._create_shards(group).aggregate(aggregate, received.view(n, -1).unbind(), [input_tensor])
@@ -178,6 +187,12 @@ class ModuleReduction:
         self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False
     ) -> None:
         self._reduce(output_tensor, input_tensor, group, op)
+
+
+def _iter_own_gradients(sent: Tensor, placement: Placement, n: int) -> OwnGradients:
+    parts = sent.view(n, -1).split_with_sizes([length for _, length in placement.runs], 1)
+    for name, part in zip(placement.names, parts, strict=True):
+        yield name or "a module of FSDP", part, None
 
 
 def _reduce_fsdp1_gradient(reducer: ShardReducer, gradient: Tensor, output: Tensor | None = None) -> None:

@@ -283,6 +283,12 @@ def count_unusual(fault_log: FaultLog) -> int:
     return len({rank for rank, kind in recent if kind in (DIFFERS, REPLAY_BITS)} - fault_log.training.suspects.keys())
 
 
+def is_recently_reported(fault_log: FaultLog, rank: int) -> bool:
+    """Return whether a rank is suspect, or has recently differed. Only the rank that writes knows that."""
+    step, _ = fault_log.training.episodes.get((rank, DIFFERS), (None, 0))
+    return rank in fault_log.training.suspects or (step is not None and fault_log.step - step <= QUIET_STEPS)
+
+
 def identify_devices(fault_log: FaultLog) -> dict[int, str]:
     """Return each rank's GPU by its UUID, which outlasts other names and numbers; else its host and device."""
     return {rank: fault_log._uuids.get(rank) or " ".join(place) for rank, place in fault_log._places.items()}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
@@ -20,18 +21,57 @@ from byzflow_lightning.reducer.replicas.replica_vote import CHUNK_BYTES, Differe
 
 MAX_SOURCES = 4
 MAX_FLIPPED_SHARE = 1e-3
+MAX_FLIPPED_ELEMENTS = 8  # in a replica of any size
+# Rounding errors add up between two comparisons. Both bounds are relative to a tensor's largest magnitude.
+MAX_ROUNDINGS = 16
+MAX_ROUNDING_ERROR = 2.0**-5
 
 
 class Outcome(IntEnum):
-    HEALED = 0
-    KEPT = 1  # the program has changed the value on this rank, as it seems
-    FAILED = 2  # no source has sent the majority's bytes
+    ROUNDED = 0  # healed, if the healer writes, and no evidence of a fault
+    HEALED = 1
+    KEPT = 2  # the program has changed the value on this rank, as it seems, or the healer does not write
+    FAILED = 3  # no source has sent the majority's bytes
+
+
+@dataclass
+class Rounding:
+    """How this rank's values differ from the majority's. A fault flips a few bits, and arithmetic rounds many."""
+
+    elements: int = 0  # of the tensors that differ
+    changed: int = 0
+    is_exceeded: bool = False
+
+    def add_value(self, own: Any, majority: Any) -> None:
+        local = get_local_tensor(own) if isinstance(own, Tensor) and isinstance(majority, Tensor) else None
+        if (
+            local is None
+            or not local.is_floating_point()
+            or (local.dtype, local.shape) != (majority.dtype, majority.shape)
+        ):
+            self.is_exceeded = True
+            return
+        wide = torch.promote_types(local.dtype, torch.float32) if local.itemsize > 1 else torch.float32
+        majority = majority.to(wide)
+        gaps = (local.cpu().to(wide) - majority).abs_()
+        tolerance = min(MAX_ROUNDINGS * torch.finfo(local.dtype).eps, MAX_ROUNDING_ERROR) * majority.norm(math.inf)
+        self.is_exceeded |= not gaps.max() <= tolerance  # also with NaN
+        self.elements += gaps.numel()
+        self.changed += int(gaps.count_nonzero())
+
+    def explains_differences(self) -> bool:
+        return not self.is_exceeded and self.changed > max(MAX_FLIPPED_ELEMENTS, MAX_FLIPPED_SHARE * self.elements)
 
 
 class Healer:
-    """Heals the replicas of one group. The extra memory is one tensor on the host, and one chunk on the device."""
+    """Heals the replicas of one group. The extra memory is a few copies of one tensor on the host.
 
-    def __init__(self, state: ReplicaState, group: dist.ProcessGroup, device: torch.device) -> None:
+    Unless it `writes`, it only finds the ranks whose differences are rounding errors.
+    """
+
+    def __init__(self, state: ReplicaState, group: dist.ProcessGroup, device: torch.device, writes: bool) -> None:
+        self.writes = writes
+        self._rounding = Rounding()  # of the present call of `heal`
         self._state, self._group, self._device = state, group, device
         self._source_index = 0
 
@@ -44,6 +84,7 @@ class Healer:
         rank = self._group.rank()
         guarded = set(sections) if only_flips else set() if rank in list_minority(differences, WEIGHTS) else {FROZEN}
         outcomes = [dict.fromkeys(difference.minority, Outcome.FAILED) for difference in differences]
+        self._rounding = Rounding()
         for _ in range(MAX_SOURCES):
             pending = [pair for pair in zip(differences, outcomes, strict=True) if Outcome.FAILED in pair[1].values()]
             if not pending:
@@ -52,6 +93,9 @@ class Healer:
                 self._heal_value(difference, sections, by_rank.get(rank) == Outcome.FAILED, guarded)
                 for difference, by_rank in pending
             ]
+            if self._rounding.explains_differences():
+                plain_outcome = Outcome.HEALED if self.writes else Outcome.KEPT
+                own = [Outcome.ROUNDED if outcome == plain_outcome else outcome for outcome in own]
             table = all_gather_rows(torch.tensor(own, dtype=torch.uint8, device=self._device), self._group).T.tolist()
             for (_, by_rank), claims in zip(pending, table, strict=True):
                 for receiver in [other for other, outcome in by_rank.items() if outcome == Outcome.FAILED]:
@@ -68,6 +112,9 @@ class Healer:
             return Outcome.HEALED
         if value is None:
             return Outcome.FAILED
+        self._rounding.add_value(own, value)
+        if not self.writes:
+            return Outcome.KEPT
         if holder is None:
             self._state.create_entry(section, name, value if digest.is_cpu else value.to(self._device))
             holder, key = self._state.list_sections({}).get(section, {}).get(name, (None, None))

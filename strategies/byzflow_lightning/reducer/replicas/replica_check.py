@@ -87,7 +87,7 @@ class ReplicaCheck:
         self._copies, self._fault_log, self._every = copies, fault_log, every
         self.suspects: dict[int, str] = {}
         self.state = ReplicaState(copies.parameters)
-        self._healer = Healer(self.state, copies.replica_group, copies.device) if heal else None
+        self._healer = Healer(self.state, copies.replica_group, copies.device, writes=heal)
         ranks = torch.tensor(dist.get_process_group_ranks(copies.replica_group), device=copies.device)
         self._ranks: list[int] = self._gather_over_shards(ranks).flatten().tolist()
         nonces = all_gather_rows(torch.tensor([secrets.randbits(62)], device=copies.device), copies.replica_group)
@@ -97,7 +97,7 @@ class ReplicaCheck:
         self._rejection_backoff = LogBackoff()
         self._private: set[str] = set()  # sections
         self._unshared: set[tuple[str, str]] = set()
-        self._unhealed: list[int] = []  # ranks of the group that were named, if nothing is healed
+        self._unhealed: list[int] = []  # ranks of the group that differ, if nothing is healed
         self._has_logged = self._has_ended = False
         self._notice = ""  # the last one within the training, with its step
 
@@ -198,30 +198,32 @@ class ReplicaCheck:
                 "repaired, and no longer compared; unless your program lets them differ, resume from a checkpoint"
             )
         differences = vote.differences
-        if self._healer is None:
-            named = [rank for rank in list_minority(differences) if rank not in self._unhealed]
-            self._unhealed = sorted({*self._unhealed, *named})[: n - 1]
-            return [(global_ranks[rank], _describe_differences(differences, rank, n), False) for rank in named], notice
+        if not self._healer.writes:
+            for difference in differences:
+                difference.minority = [rank for rank in difference.minority if rank not in self._unhealed]
+            differences = [difference for difference in differences if difference.minority]
+            self._unhealed = sorted({*self._unhealed, *list_minority(differences)})[: n - 1]
         outcomes = self._healer.heal(differences, sections, only_flips=self._has_ended)
         worst: dict[int, Outcome] = {}
         for difference, by_rank in zip(differences, outcomes, strict=True):
-            is_own = difference.section == FROZEN or self._has_ended
+            is_own = self._healer.writes and (difference.section == FROZEN or self._has_ended)
             if is_own and (kept := [rank for rank in by_rank if by_rank[rank] == Outcome.KEPT]):
                 self._private |= {FROZEN} & {difference.section}
                 difference.minority = [rank for rank in difference.minority if rank not in kept]
                 where = f"{describe_section(difference.section)} ({difference.name})"
                 reason = "more than a flipped bit, so this counts as the program's change, and stays"
                 notice = notice or f"rank {global_ranks[kept[0]]} differs from the majority in {where}: {reason}"
-            worst |= {rank: max(by_rank[rank], worst.get(rank, Outcome.HEALED)) for rank in difference.minority}
+            worst |= {rank: max(by_rank[rank], worst.get(rank, Outcome.ROUNDED)) for rank in difference.minority}
         findings = [
             (global_ranks[rank], _describe_differences(differences, rank, n), outcome == Outcome.HEALED)
             for rank, outcome in worst.items()
+            if outcome != Outcome.ROUNDED
         ]
         return findings, notice
 
     def _report_finding(self, rank: int, evidence: str, is_healed: bool) -> None:
         if not is_healed:
-            evidence += "" if self._healer is None else "; repair failed"
+            evidence += "; repair failed" if self._healer.writes else ""
             advice = "test or replace the device, and resume from an earlier checkpoint"
         else:
             self._rejection_backoff = LogBackoff()

@@ -34,7 +34,9 @@ class ReplicaState:
     def __init__(self, parameters: dict[str, Tensor]) -> None:
         self._parameters = parameters
         self._names = {id(p): name for name, p in parameters.items()}
-        self._trained = {name for name, p in parameters.items() if p.requires_grad}  # now, or at any time before
+        # Now, or at any time before: the parameters that require a gradient, and those of them that are trained.
+        self._unfrozen = {name for name, p in parameters.items() if p.requires_grad}
+        self._trained: set[str] = set()
         self._sections: WeakKeyDictionary[Optimizer, str] = WeakKeyDictionary()
         self._section_counts: Counter[str] = Counter()
         _STATES.add(self)
@@ -52,15 +54,28 @@ class ReplicaState:
 
     def list_sections(self, reducer_state: dict[str, Any]) -> Sections:
         """Return all entries. `reducer_state` has further tensors, also within lists and dicts."""
-        self._trained.update(name for name, p in self._parameters.items() if p.requires_grad)
+        trained = self._list_trained_names()
         sections: Sections = {WEIGHTS: {}, FROZEN: {}, REDUCER: {}}
         for name in self._parameters:
-            sections[WEIGHTS if name in self._trained else FROZEN][name] = self._parameters, name
+            sections[WEIGHTS if name in trained else FROZEN][name] = self._parameters, name
         for key in reducer_state:
             sections[REDUCER].update(_iterate_entries(reducer_state, key, key))
         for optimizer, section in sorted(self._sections.items(), key=lambda pair: pair[1]):
             sections[section] = dict(self._iterate_optimizer_entries(optimizer))
         return sections
+
+    def _list_trained_names(self) -> set[str]:
+        """A copy for a moving average, as `AveragedModel` makes it, requires gradients that it never gets."""
+        self._unfrozen.update(name for name, p in self._parameters.items() if p.requires_grad)
+        groups = [group for optimizer in self._sections for group in optimizer.param_groups]
+        self._trained |= self._unfrozen & {self._names.get(id(p)) for group in groups for p in group["params"]}
+        if not self._trained:  # no optimizer has stepped yet, or the loop has none
+            return self._unfrozen
+        for name in self._unfrozen - self._trained:
+            gradient = self._parameters[name].grad
+            if gradient is not None and get_local_part(gradient).any():
+                self._trained.add(name)
+        return self._trained
 
     def _iterate_optimizer_entries(self, optimizer: Optimizer) -> Iterator[tuple[str, Entry]]:
         for index, group in enumerate(optimizer.param_groups):
