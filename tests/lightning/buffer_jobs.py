@@ -12,8 +12,10 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
 
+import byzflow
 from byzflow.common.torch_internals import allow_sync_batch_norm_on_cpu
 from byzflow_lightning import AttackedDDP, RankWatch, RobustDDP, RobustReducer
 from tests.lightning.rank_training import fit_on_ranks, get_rank, make_shared_folder
@@ -274,3 +276,46 @@ def train_with_dropped_reducer():
     gc.collect()
     model(torch.tensor([1000.0 if get_rank() == 0 else 1.0])).backward()
     return float(model.module.weight.grad)
+
+
+class Averaging(Job):
+    """Rank 0 alone averages a net with BatchNorm. It also spoils a constant, or has NaN, in the step of a `fault`."""
+
+    def __init__(self, is_manual, fault):
+        super().__init__(is_manual)
+        self.net = nn.Sequential(nn.Linear(2, 2, bias=False), nn.BatchNorm1d(2))
+        self.average = AveragedModel(self.net, use_buffers=True)
+        self.fault = fault if get_rank() == 0 else ""
+        self.register_buffer("scale", torch.ones(2))
+        self.history = []
+        self.seen = set()
+
+    def forward(self, x):
+        self.seen.add((int(self.average.n_averaged), *self.scale.tolist()))
+        loss = (self.net(torch.randn(16, 2, generator=self.generator)) / self.scale - 1).square().mean()
+        return loss * (torch.nan if self.fault == "NaN" and self.global_step == 6 else 1)
+
+    def on_train_batch_end(self, *_):
+        if get_rank() == 0 and self.fault in ("", "NaN"):
+            self.average.update_parameters(self.net)
+            self.history.append(torch.cat([self.net[0].weight.detach()[0], self.net[1].running_var]))
+        if self.global_step == 6 and self.fault == "zero":
+            self.scale.zero_()
+        if self.global_step == 6 and self.fault == "flip":
+            self.scale.view(torch.int32)[0] ^= 1
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.net.parameters(), 0.1)
+
+
+def average_on_first_rank(is_manual, fault="", exclude_ranks=()):
+    """Return the saved state, the true average, the suspects, and the buffers with which the other ranks trained."""
+    module, robust = Averaging(is_manual, fault), RobustDDP(exclude_ranks=exclude_ranks, compare_every=2)
+    trainer = fit_on_ranks(module, {"find_unused_parameters": True}, {"limit_val_batches": 0}, robust)
+    file = Path(make_shared_folder(), "last.ckpt")
+    trainer.save_checkpoint(file)
+    seen = set().union(*gather_from_ranks(module.seen)[1:])
+    if get_rank():
+        return None
+    expected = torch.stack(module.history).mean(0) if module.history else None
+    return torch.load(file, weights_only=True)["state_dict"], expected, byzflow.make_verdict(robust).suspects, seen

@@ -36,9 +36,7 @@ class OwnGradients(pl.LightningModule):
         super().__init__()
         torch.manual_seed(0)
         self.layer, self.case = torch.nn.Linear(24, 1, bias=False), case
-        self.automatic_optimization = case in ("hook", "surrogate loss", "same data", "same data and a liar")
-        if case == "hook":
-            self.layer.weight.register_hook(average)
+        self.automatic_optimization = case in ("surrogate loss", "same data", "same data and a liar")
 
     def train_dataloader(self):
         generator = torch.Generator().manual_seed(0 if "same data" in self.case else get_rank())
@@ -73,7 +71,7 @@ class OwnGradients(pl.LightningModule):
 
 
 def gather_with_false_sum(own, *args, gather=equal_gradients.gather_on_host):
-    return gather(own + torch.tensor([0, 0, 7 * (get_rank() == 1)]), *args)
+    return gather((own.view(-1, 3) + torch.tensor([0, 0, 7 * (get_rank() == 1)])).flatten(), *args)
 
 
 def train(case, steps=STEPS, is_robust=True):

@@ -135,6 +135,22 @@ def nudge_two_weights(module, _):
     get_local_data(module.last.weight).view(-1).view(torch.int32)[:2] += torch.tensor([1, -1], dtype=torch.int32)
 
 
+def move_weights_and_back(module, _):
+    """As a schedule-free optimizer's `eval` and `train`."""
+    for parameter in (module.first.weight, module.last.weight):
+        parameter.data.lerp_(torch.ones_like(parameter), 1 - 1 / 0.9).lerp_(torch.ones_like(parameter), 1 - 0.9)
+
+
+def round_and_flip(module, optimizer):
+    move_weights_and_back(module, optimizer)
+    flip_bit(module.first.weight, 22)
+
+
+def round_and_average(module, optimizer):
+    move_weights_and_back(module, optimizer)
+    module.average.data.add_(1)
+
+
 FAULTS = {
     "low bit of a weight": partial(flip_weight_bit, LOW_BIT),
     "exponent of a weight": partial(flip_weight_bit, EXPONENT_BIT),
@@ -206,6 +222,9 @@ def run_loop_faults():
     results["skipped step"] = train_with_replica_change(lambda *_: "skip", ranks=[1], steps=[1])
     results["wrong step"] = train_with_replica_change(add_weight_noise, ranks=[1], steps=[2])
     results["drift"] = train_with_replica_change(nudge_two_weights, ranks=[3], steps=range(4))
+    results["rounding"] = train_with_replica_change(move_weights_and_back, steps=range(4))
+    results["rounding and a flip"] = train_with_replica_change(round_and_flip)
+    results["rounding and an average"] = train_with_replica_change(round_and_average, make=make_net_with_frozen_copy)
     results["frozen"] = train_with_replica_change(
         lambda module, _: flip_bit(module.average, LOW_BIT), make=make_net_with_frozen_copy
     )

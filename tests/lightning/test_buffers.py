@@ -4,6 +4,7 @@ import math
 
 import numpy as np
 import pytest
+import torch
 
 from byzflow_lightning.reducer.buffers.statistics_mean import MAX_FAR_STEPS, StatisticsMean
 from tests.lightning import buffer_jobs as jobs
@@ -77,6 +78,31 @@ def test_a_faulty_rank_does_not_spoil_a_codebook(way, fault):
 def test_a_slightly_wrong_codebook_is_neither_saved_nor_returned(way, rank):
     final_errors, saved_errors = call_on_ranks(4, jobs.spoil_codebook, way, rank, ALWAYS, 1.08)
     assert max(final_errors + saved_errors) < 0.12  # one wrong step adds 0.16
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_manual", "fault"), [(False, ""), (True, ""), (False, "NaN")])
+def test_rank_0_saves_its_own_average_and_no_other_rank_trains_with_it(is_manual, fault):
+    saved, expected, suspects, seen = call_on_ranks(4, jobs.average_on_first_rank, is_manual, fault)
+    assert saved["average.n_averaged"] == jobs.STEPS
+    average = torch.cat([saved["average.module.0.weight"][0], saved["average.module.1.running_var"]])
+    torch.testing.assert_close(average, expected)
+    assert len(suspects) == bool(fault)
+    assert seen == {(0, 1.0, 1.0)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["zero", "flip"])
+def test_a_constant_that_rank_0_spoils_is_repaired(fault):
+    saved, _, _, seen = call_on_ranks(4, jobs.average_on_first_rank, False, fault)
+    assert saved["scale"].tolist() == [1, 1]
+    assert seen == {(0, 1.0, 1.0)}
+
+
+@pytest.mark.slow
+def test_an_excluded_rank_0_keeps_no_buffer():
+    saved, *_ = call_on_ranks(4, jobs.average_on_first_rank, False, "", [0])
+    assert saved["average.n_averaged"] <= 1  # the last update follows the last step
 
 
 def test_an_outlier_counts_after_f_other_ranks_had_one_unless_it_keeps_coming():

@@ -2,14 +2,16 @@
 
 import math
 import pickle
+from contextlib import suppress
 
 import lightning.pytorch as pl
 import pytest
 import torch
 from torchmetrics.classification import BinaryAUROC, BinaryConfusionMatrix
 
-from byzflow.errors import ArgumentError
+from byzflow.errors import ArgumentError, SpecError
 from byzflow_lightning import RobustDDP, RobustDDPStrategy
+from byzflow_lightning.ddp.scores.pooled_values import PooledValues
 from byzflow_lightning.ddp.scores.metric_tensors import decode_state, encode_state, get_state
 from tests.lightning.metric_scores import (
     BEST_EPOCH,
@@ -99,6 +101,24 @@ def test_an_excluded_rank_0_changes_no_monitored_value():
 @pytest.mark.parametrize("name", ["gathered", "in step", "derived"])
 def test_a_value_that_the_module_has_pooled_cannot_be_trimmed(name):
     assert f"'robust/{name}' cannot be trimmed" in call_on_ranks(RANKS, monitor_beside_collectives, name)
+
+
+@pytest.mark.parametrize(
+    ("values", "accepted"),
+    [
+        ([0.5, 1.0, 0.5, 1 / 3, 0.0, 39 / 40], 6),
+        ([0.001, 1.0, 0.1], 3),
+        ([math.log(2), math.log(2), 0.3141593], 2),
+        ([67 / 120, 101 / 120, 113 / 120], 2),
+    ],
+)
+def test_values_that_are_equal_on_all_ranks_are_refused_once_chance_cannot_explain_them(values, accepted):
+    pooled, count = PooledValues(None, 3, 1), 0
+    with suppress(SpecError):
+        for value in torch.tensor(values).tolist():
+            pooled.check_values("score", 3 * [value], 3)
+            count += 1
+    assert count == accepted
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ from byzflow_lightning import RobustDDP, RobustDDPStrategy, RobustReducer
 from byzflow_lightning.reducer.rendezvous import is_in_signal_handler
 from byzflow_lightning.reducer.replicas import checksum
 from byzflow_lightning.reducer.replicas.checksum import compute_checksum
+from byzflow_lightning.reducer.replicas.healing import MAX_FLIPPED_ELEMENTS, MAX_ROUNDINGS, Rounding
 from byzflow_lightning.reducer.replicas.replica_state import WEIGHTS
 from byzflow_lightning.reducer.replicas.replica_vote import Digest, count_votes
 
@@ -99,6 +100,24 @@ def test_only_a_minority_of_whole_replicas_is_named(columns, minorities, is_spli
 def test_the_state_of_an_unknown_optimizer_alone_names_nobody():
     assert vote_on_digests("baaa", section="torch.optim.adam.Adam w 1") == ([[0]], False)
     assert vote_on_digests("baaa", section="muon.Muon w 1") == ([], False)
+
+
+@pytest.mark.parametrize(
+    ("size", "count", "roundings", "is_excused"),
+    [
+        (100, MAX_FLIPPED_ELEMENTS + 1, MAX_ROUNDINGS, True),
+        (100, MAX_FLIPPED_ELEMENTS, 1, False),
+        (100, 100, MAX_ROUNDINGS + 1, False),
+        (100, 100, torch.nan, False),
+        (20_000, 20, 1, False),
+        (20_000, 21, 1, True),
+    ],
+)
+def test_only_many_small_differences_are_rounding(size, count, roundings, is_excused):
+    own, rounding = torch.ones(size), Rounding()
+    own[:count] += roundings * torch.finfo().eps
+    rounding.add_value(own, torch.ones(size))
+    assert rounding.explains_differences() == is_excused
 
 
 @pytest.mark.parametrize("kind", [RobustDDP, RobustDDPStrategy, RobustReducer])
@@ -200,11 +219,20 @@ def test_a_rejected_rank_is_compared_at_once(replica_reports, case):
         ("skipped step", 1, "state of Adam"),
         ("frozen", 0, "frozen weights (average)"),
         ("own optimizer", 0, "moments of last.weight[0]"),
+        ("rounding and a flip", 0, "weights"),
         ("malformed digests", 1, "weights"),
     ],
 )
 def test_other_faults_are_healed_once_and_for_all(replica_reports, case, rank, evidence):
     assert_replica_repaired(replica_reports["loops"][case], rank, evidence)
+
+
+@pytest.mark.slow
+def test_rounding_is_healed_in_silence_and_costs_no_average(replica_reports):
+    assert replica_reports["loops"]["rounding"]["lines"] == []
+    assert len(set(replica_reports["loops"]["rounding"]["replicas"])) == 1
+    (line,) = replica_reports["loops"]["rounding and an average"]["lines"]
+    assert all(part in line for part in ("(average)", "stays"))
 
 
 @pytest.mark.slow

@@ -92,11 +92,8 @@ class KeptBuffers:
         candidates, self._candidates = self._candidates, {}
         values = {}
         for name, (value, earlier) in sorted(candidates.items()):
-            if (
-                is_overwritten(name)
-                and is_bitwise_equal(last[name], earlier)
-                and _may_be_intended(value.cpu(), earlier)
-            ):
+            is_outvoted = is_overwritten(name) and is_bitwise_equal(last[name], earlier)
+            if is_outvoted and _may_be_intended(value.cpu(), earlier):
                 values[name] = value
         if not values:
             return

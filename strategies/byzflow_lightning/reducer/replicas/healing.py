@@ -44,14 +44,10 @@ class Rounding:
 
     def add_value(self, own: Any, majority: Any) -> None:
         local = get_local_tensor(own) if isinstance(own, Tensor) and isinstance(majority, Tensor) else None
-        if (
-            local is None
-            or not local.is_floating_point()
-            or (local.dtype, local.shape) != (majority.dtype, majority.shape)
-        ):
+        if local is None or not local.is_floating_point() or local.shape != majority.shape:
             self.is_exceeded = True
             return
-        wide = torch.promote_types(local.dtype, torch.float32) if local.itemsize > 1 else torch.float32
+        wide = torch.float64 if local.dtype == torch.float64 else torch.float32
         majority = majority.to(wide)
         gaps = (local.cpu().to(wide) - majority).abs_()
         tolerance = min(MAX_ROUNDINGS * torch.finfo(local.dtype).eps, MAX_ROUNDING_ERROR) * majority.norm(math.inf)
@@ -94,14 +90,18 @@ class Healer:
                 for difference, by_rank in pending
             ]
             if self._rounding.explains_differences():
-                plain_outcome = Outcome.HEALED if self.writes else Outcome.KEPT
-                own = [Outcome.ROUNDED if outcome == plain_outcome else outcome for outcome in own]
+                own = [self._excuse_outcome(pair[0], outcome) for pair, outcome in zip(pending, own, strict=True)]
             table = all_gather_rows(torch.tensor(own, dtype=torch.uint8, device=self._device), self._group).T.tolist()
             for (_, by_rank), claims in zip(pending, table, strict=True):
                 for receiver in [other for other, outcome in by_rank.items() if outcome == Outcome.FAILED]:
                     by_rank[receiver] = Outcome(min(claims[receiver], Outcome.FAILED))
             self._source_index += any(Outcome.FAILED in by_rank.values() for by_rank in outcomes)
         return outcomes
+
+    def _excuse_outcome(self, difference: Difference, outcome: Outcome) -> Outcome:
+        if not self.writes:
+            return Outcome.ROUNDED if outcome == Outcome.KEPT else outcome
+        return Outcome.ROUNDED if outcome == Outcome.HEALED and difference.section != FROZEN else outcome
 
     def _heal_value(self, difference: Difference, sections: Sections, is_receiver: bool, guarded: set[str]) -> Outcome:
         section, name, digest = difference.section, difference.name, difference.digest
@@ -112,7 +112,10 @@ class Healer:
             return Outcome.HEALED
         if value is None:
             return Outcome.FAILED
-        self._rounding.add_value(own, value)
+        if section != FROZEN or not self.writes:
+            self._rounding.add_value(own, value)
+        elif self._rounding.explains_differences():  # the weights come first, and have shown no fault
+            guarded = {FROZEN}
         if not self.writes:
             return Outcome.KEPT
         if holder is None:
