@@ -30,7 +30,9 @@ def test_its_data_change_nothing(setup):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("entry", ["RobustDDP", "RobustReducer", "overlap"])
-@pytest.mark.parametrize("habit", [habits.start_sums, habits.step_fused, habits.average_trunk_in_hook, habits.average_trunk_in_loss])
+@pytest.mark.parametrize(
+    "habit", [habits.start_sums, habits.step_fused, habits.average_trunk_in_hook, habits.average_trunk_in_loss]
+)
 def test_a_job_in_which_its_gradient_goes_around_the_aggregator_is_refused(entry, habit):
     # Within a step's own collective, NaN reaches all ranks, and no step is taken.
     for factor in (1.0, -50.0) if habit is habits.average_trunk_in_loss else (1.0, -50.0, math.nan):

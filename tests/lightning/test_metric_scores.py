@@ -11,8 +11,8 @@ from torchmetrics.classification import BinaryAUROC, BinaryConfusionMatrix
 
 from byzflow.errors import ArgumentError, SpecError
 from byzflow_lightning import RobustDDP, RobustDDPStrategy
-from byzflow_lightning.ddp.scores.pooled_values import PooledValues
 from byzflow_lightning.ddp.scores.metric_tensors import decode_state, encode_state, get_state
+from byzflow_lightning.ddp.scores.pooled_values import PooledValues
 from tests.lightning.metric_scores import (
     BEST_EPOCH,
     EPOCHS,

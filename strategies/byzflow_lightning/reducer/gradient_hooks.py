@@ -24,7 +24,10 @@ SENDS_GRADIENT = (
     "a gradient hook of {} sends the gradient to other ranks, so a faulty rank would reach the model: remove that "
     "collective, and read the aggregate from .grad after backward()"
 )
-CHANGES_PARAMETER = "a gradient hook of {} changes a parameter before the ranks' gradients are aggregated: step after backward() instead"
+CHANGES_PARAMETER = (
+    "a gradient hook of {} changes a parameter before the ranks' gradients are aggregated, so a faulty rank would "
+    "reach the model: step after backward() instead"
+)
 
 
 class HookWatch:
@@ -59,7 +62,7 @@ class HookWatch:
                     self._wrapped.append((table, key, table[key]))
 
     def _run_hook(self, name: str, hook: Callable[..., Any], *args: Any) -> Any:
-        """Only values show a change: `.data` and fused optimizers count no version, and own kernels are no operators."""
+        """Only values show a change: `.data` and fused optimizers count no version, and own kernels bypass torch."""
         operations = _Operations(self._storages, self._sent_sizes.setdefault(name, set()))
         operations.keep_checksum(self._parameters[name])
         with torch_internals.skip_compiled_code(), operations:

@@ -86,7 +86,7 @@ class KeptBuffers:
     def keep_outvoted_values(
         self, last: Tensors, is_overwritten: Callable[[str], bool], write_agreed: Callable[[Tensors], None]
     ) -> None:
-        """After an agreement, restore the copies that it has ignored. `write_agreed` gives buffers the agreed values."""
+        """After an agreement, restore the copies that it has ignored. `write_agreed` writes its values to buffers."""
         for name in self._contested & self.stand_ins.keys():  # the next agreement judges this rank's real value
             del self.stand_ins[name]
         candidates, self._candidates = self._candidates, {}
