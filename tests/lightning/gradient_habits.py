@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 
 import byzflow
 from byzflow.errors import SpecError
-from byzflow_lightning import RobustDDP, RobustReducer
+from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
 from tests.lightning.own_averages import RANKS, average
 from tests.lightning.rank_training import fit_on_ranks, flatten_parameters, get_rank, is_equal_on_all_ranks
 
@@ -158,6 +158,10 @@ def log_and_clip(job):
     job.add_hooks(log_gradient)
 
 
+def clip_in_compiled_hook(job):
+    job.add_hooks(torch.compile(lambda parameter: parameter.grad.clamp_(-0.05, 0.05), backend="eager", fullgraph=True))
+
+
 def clamp_without_effect(job):
     job.add_hooks(lambda parameter: parameter.data.clamp_(-100, 100))
 
@@ -220,6 +224,18 @@ def train_in_loop(job, reducer, overlap):
 
 def train_without_last_rank(entry, habit, factor):
     return train(entry, habit, factor, exclude_ranks=[EXCLUDED_RANK])
+
+
+def watch_changed_replica(factor):
+    """Return the suspects of a `RankWatch` after rank 0 has scaled its weights once."""
+    job, watch = Job(lambda _: None, steps=20), RankWatch()
+    model = DistributedDataParallel(job)
+    watch.attach(model)
+    job.trunk.weight.data *= 1 if get_rank() else factor
+    for batch in job.batches:
+        model.zero_grad()
+        model(*batch).backward()
+    return list(watch.suspects())
 
 
 class Branches(nn.Module):

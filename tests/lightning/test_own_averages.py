@@ -67,6 +67,7 @@ def test_a_refusal_names_the_parameter_and_its_fault(habit, refusal):
     [
         (habits.log_and_clip, ""),
         (habits.clamp_without_effect, ""),
+        (habits.clip_in_compiled_hook, ""),
         (habits.regress_from_below, ""),
         (habits.gather_features, "head.weight, head.bias"),
     ],
@@ -77,6 +78,11 @@ def test_healthy_habits_train_as_in_plain_ddp(entry, habit, identical):
     torch.testing.assert_close(weights, expected)
     assert "none of 3 ranks stood out" in verdict
     assert "".join(re.findall(r"The gradients of (.*) were identical", verdict)) == identical
+
+
+def test_a_watch_names_no_rank_for_rounding():
+    assert call_on_ranks(RANKS, habits.watch_changed_replica, 1 + 2**-22) == []
+    assert call_on_ranks(RANKS, habits.watch_changed_replica, 1.01) == [0]
 
 
 def test_the_hooks_of_2f_ranks_end_no_run():

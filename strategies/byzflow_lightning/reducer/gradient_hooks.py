@@ -3,6 +3,7 @@
 They may log or clip it. One that steps with it, or sends it to the other ranks, goes around the aggregator.
 """
 
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -54,12 +55,16 @@ class HookWatch:
             self._wrap_hooks()
 
     def _wrap_hooks(self) -> None:
+        disable: Any = torch.compiler.disable  # a compiled step may call `backward`
         for name, parameter in self._parameters.items():
-            self._storages[parameter.untyped_storage().data_ptr()].append(parameter)
+            if _is_plain(parameter):
+                self._storages[parameter.untyped_storage().data_ptr()].append(parameter)
             for table in torch_internals.list_gradient_hooks(parameter):
-                for key in [key for key, hook in table.items() if not _is_own_hook(hook)]:
-                    table[key] = partial(self._run_hook, name, table[key])
-                    self._wrapped.append((table, key, table[key]))
+                for key, hook in list(table.items()):
+                    original = hook.args[2] if isinstance(hook, _WatchedHook) else hook  # as of an earlier training
+                    if not _is_own_hook(original):
+                        table[key] = _WatchedHook(disable(_call_hook), weakref.ref(self), name, original)
+                        self._wrapped.append((table, key, table[key]))
 
     def _run_hook(self, name: str, hook: Callable[..., Any], *args: Any) -> Any:
         """Only values show a change: `.data` and fused optimizers count no version, and own kernels bypass torch."""
@@ -77,7 +82,7 @@ class HookWatch:
         """Give the program its hooks back, and judge what they did. Return whether any rank has hooks."""
         for table, key, wrapper in self._wrapped:
             if table.get(key) is wrapper:  # else the program has removed it
-                table[key] = wrapper.args[1]
+                table[key] = wrapper.args[2]
         changers = []
         if self._changes:
             names, flags = zip(*self._changes, strict=True)
@@ -107,6 +112,15 @@ class HookWatch:
         return [name for name, sent in messages if sent not in summaries and (sent == sizes[name] or sent >= largest)]
 
 
+class _WatchedHook(partial[Any]):
+    """It takes the place of the program's hook, and has the arguments of `_call_hook`."""
+
+
+def _call_hook(watch_ref: weakref.ref[HookWatch], name: str, hook: Callable[..., Any], *args: Any) -> Any:
+    watch = watch_ref()  # the parameter may outlive its training
+    return hook(*args) if watch is None else watch._run_hook(name, hook, *args)
+
+
 class _Operations(torch_internals.DispatchMode):
     """Notes the sizes that one call of a hook sends, and the checksums of the parameters before it writes to them."""
 
@@ -118,7 +132,7 @@ class _Operations(torch_internals.DispatchMode):
         self.writes_parameter = False
 
     def keep_checksum(self, parameter: Tensor) -> None:
-        if parameter not in self.checksums:
+        if _is_plain(parameter) and parameter not in self.checksums:
             self.checksums[parameter] = _compute_checksum(parameter)
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -129,7 +143,7 @@ class _Operations(torch_internals.DispatchMode):
             inputs = [value for key, value in arguments.items() if not key.startswith("out")]
             self._sent_sizes.add(sum(tensor.numel() for tensor in _list_tensors(inputs)))
         for tensor in _list_tensors([arguments.get(key) for key in written]):
-            if type(tensor) in (Tensor, torch.nn.Parameter) and tensor.layout == torch.strided:
+            if _is_plain(tensor):
                 for parameter in self._storages.get(tensor.untyped_storage().data_ptr(), ()):
                     self.writes_parameter = True
                     self.keep_checksum(parameter)
@@ -140,6 +154,11 @@ def _list_tensors(value: Any) -> list[Tensor]:
     if isinstance(value, list | tuple):
         return [tensor for part in value for tensor in _list_tensors(part)]
     return [value] if isinstance(value, Tensor) else []
+
+
+def _is_plain(tensor: Tensor) -> bool:
+    """Return whether a tensor has memory of its own, unlike a sparse one or a wrapper of quantized weights."""
+    return type(tensor) in (Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
 
 
 def _compute_checksum(parameter: Tensor) -> Tensor:
