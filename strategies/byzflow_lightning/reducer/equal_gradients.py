@@ -150,8 +150,12 @@ def _find_equal_gradients(table: Tensor, f: int, names: list[str]) -> list[int]:
     sent = table[..., :2]
     is_common = (sent == sent.nanmedian(0).values).all(2) & (sent[..., 0] > 0) & sent[..., 0].isfinite()
     places: list[int] = (is_common.sum(0) >= max(2, len(table) - f, 2 * f + 1)).nonzero().flatten().tolist()
-    # f ranks can add only f values to that of the others.
-    if averaged := [names[place] for place in places if len(table[is_common[:, place], place, 2].unique()) > f + 1]:
+    averaged = []
+    for place in places:
+        computed = set(table[is_common[:, place], place, 2].tolist())
+        if len(computed) > f + 1:  # f ranks can add only f values to that of the others
+            averaged.append(names[place])
+    if averaged:
         raise SpecError(ALREADY_AVERAGED.format(join_names(averaged, MAX_NAMES)))
     return places
 

@@ -121,7 +121,7 @@ def _call_hook(watch_ref: weakref.ref[HookWatch], name: str, hook: Callable[...,
     return hook(*args) if watch is None else watch._run_hook(name, hook, *args)
 
 
-class _Operations(torch_internals.DispatchMode):
+class _Operations(torch_internals.DispatchMode):  # type: ignore[no-untyped-call]
     """Notes the sizes that one call of a hook sends, and the checksums of the parameters before it writes to them."""
 
     def __init__(self, storages: Mapping[int, list[Tensor]], sent_sizes: set[int]) -> None:
