@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from byzflow.checkpoints.outputs import EARLIER_COPY, find_versions, is_temporary
+from byzflow.checkpoints.outputs import EARLIER_COPY, find_versions
 
 GLOBAL_MODEL_FILE = "global_model.safetensors"
 EARLIER_MODEL, OTHER_MODELS = "earlier_model_sha256", "other_models_sha256"
@@ -45,5 +45,4 @@ def has_unsaved_model(checkpoint: Path, saved: Mapping[str, Any]) -> bool:
 
 def hash_model_files(checkpoint: Path) -> dict[Path, str]:
     """Return the digest of the model file, and of each copy of it."""
-    files = find_versions(checkpoint.with_name(GLOBAL_MODEL_FILE), EARLIER_COPY)
-    return {file: hash_file(file) for file in files if file.suffix == ".safetensors" or is_temporary(file)}
+    return {file: hash_file(file) for file in find_versions(checkpoint.with_name(GLOBAL_MODEL_FILE), EARLIER_COPY)}

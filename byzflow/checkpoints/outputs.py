@@ -18,7 +18,7 @@ EVENTS_SUFFIX = ".byzflow"
 """It ends the names of byzflow's event files. The user's own may lie in the same folder of TensorBoard."""
 EARLIER_COPY = r"-earlier(-\d+)?"
 ANY_COPY = rf"{EARLIER_COPY}|-abandoned-\d+-to-\d+(-\d+)?|-round-\d+"
-KINDS = "an audit", "the rounds of a run", "a trained model of byzflow", "a page of byzflow"
+KINDS = "an audit", "the rounds of a run", "a trained model of byzflow"
 
 
 def get_outputs_path(checkpoint: Path) -> Path:
@@ -45,13 +45,12 @@ def record_outputs(checkpoint: Path, paths: Iterable[str | Path]) -> None:
 
 
 def find_versions(file: Path, copies: str = ANY_COPY) -> list[Path]:
-    """Return the file, its copies, the remains of interrupted writes, and the pages of `byzflow report`."""
+    """Return the file, its copies, and the remains of interrupted writes."""
     files = []
     for path in file, Path(os.path.realpath(file)):  # a link's target holds the data
-        stem = f"{re.escape(path.stem)}({copies})*"
-        suffix = re.escape(path.suffix)
+        name = f"{re.escape(path.stem)}({copies})*{re.escape(path.suffix)}"
         for entry in sorted(path.parent.glob("*")):
-            if re.fullmatch(rf"{stem}({suffix}|\.html)|\.{stem}{suffix}\.(new|saving)", entry.name):
+            if re.fullmatch(rf"{name}|\.{name}\.(new|saving)", entry.name):
                 files += sorted(entry.rglob("*")) if entry.suffix == ".saving" else [entry]
     return [file for file in dict.fromkeys(files) if file.is_file()]
 
@@ -60,16 +59,14 @@ def list_written_files(output: Path) -> list[Path]:
     """Return what byzflow has written for one recorded path. A file of the user may have a similar name."""
     if output.is_dir():
         return sorted(output.glob(f"events.out.tfevents.*{EVENTS_SUFFIX}"))
-    return [file for file in find_versions(output) if is_temporary(file) or _has_own_kind(file)]
+    files = [file for file in find_versions(output) if _is_own(file, *KINDS)]
+    pages = find_versions(output.with_suffix(".html"))  # as `byzflow report` names them
+    return files + [page for page in pages if _is_own(page, "a page of byzflow")]
 
 
-def is_temporary(file: Path) -> bool:
-    return file.suffix == ".new" or file.parent.suffix == ".saving"
-
-
-def _has_own_kind(file: Path) -> bool:
-    for kind in KINDS:
+def _is_own(file: Path, *kinds: str) -> bool:
+    for kind in kinds:
         with suppress(SpecError):
             check_kind(file, kind)
             return True
-    return False
+    return file.suffix == ".new" or file.parent.suffix == ".saving"

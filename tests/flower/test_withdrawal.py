@@ -190,6 +190,7 @@ def test_the_outputs_of_all_starts_are_listed_and_no_file_of_the_user(tmp_path):
     (tmp_path / "board").mkdir()
     for name in own_files:
         (tmp_path / name).write_text("the user's own")
+    (tmp_path / "first.html").write_text('<script>plot([{"step": "train"}])</script>')  # it quotes the audit
     train(tmp_path, make_grid(7), 1, audit_file=tmp_path / "first.jsonl", tensorboard_dir=tmp_path / "board")
     shutil.copy(tmp_path / "first.jsonl", tmp_path / "first-earlier-2.jsonl")
     (tmp_path / "second.jsonl").symlink_to("target.jsonl")
