@@ -14,6 +14,10 @@ from byzflow.verdicts.rounds import FLOWER
 
 EXCLUDED = "excluded_nodes"
 """The key of `describe_exclusions` in a stored state."""
+FLOWER_ADVICE = (
+    ". A run-config takes only keys that pyproject.toml has. If ids change at each start, as in a simulation, the old "
+    "one keeps nobody out: restore the setting that finds the new one, such as excluded-partitions"
+)
 
 
 def describe_exclusions(nodes: Iterable[str], names: Mapping[str, str]) -> dict[str, str]:
@@ -51,7 +55,7 @@ def check_exclusions(
         raise FederationError(
             f"{file} excludes node {', '.join(lacking)}, which exclude_nodes lacks. To keep it out, pass "
             f"{_format_option('exclude_nodes', [*excluded, *lacking], server)}. To let it train again, pass "
-            f"{_format_option('readmit', [*readmit, *lacking], server)}"
+            f"{_format_option('readmit', [*readmit, *lacking], server)}{FLOWER_ADVICE if server == FLOWER else ''}"
         )
 
 

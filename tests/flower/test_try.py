@@ -433,9 +433,21 @@ def test_the_resumed_template_keeps_a_partition_out_until_it_is_readmitted(app_f
         return len([audit for audit in read_audits(tmp_path / "audit.jsonl") if audit.step == "train"][-1].weights)
 
     assert count_nodes(1, "excluded-partitions='3'") == count_nodes(2, "excluded-partitions='3'") == 4
-    with pytest.raises(FederationError, match='robust-readmit="23"'):
+    with pytest.raises(FederationError, match=r'robust-readmit="23".*pyproject\.toml.*excluded-partitions'):
         count_nodes(3, "")
     assert count_nodes(3, 'robust-readmit="23"') == 5
+
+
+@pytest.mark.slow
+def test_the_template_takes_registered_ids_in_place_of_find_nodes(app_folder: Path, tmp_path: Path) -> None:
+    (tmp_path / "new").mkdir()
+    write_app("tried-app", tmp_path / "new")
+    server = tmp_path / "new" / "tried-app" / "tried_app" / "server_app.py"
+    server.write_text(server.read_text().replace('find_nodes(grid, config, "excluded-partitions")', "[3]"))
+    app = load_app(tmp_path / "new" / "tried-app", "num-server-rounds=1 local-epochs=1")
+    grid = LocalGrid(dict.fromkeys(range(1, 6), app.client), run_config=app.config)
+    app.server(grid, SimpleNamespace(run_config={**app.config, "audit-file": str(tmp_path / "audit.jsonl")}))
+    assert set(read_audits(tmp_path / "audit.jsonl")[0].weights) == {1, 2, 4, 5}
 
 
 @pytest.mark.slow

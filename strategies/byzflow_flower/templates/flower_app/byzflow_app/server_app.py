@@ -30,6 +30,7 @@ def main(grid: Grid, context: Context) -> None:
     elif config["validate"]:  # the clients' own training loss, on samples like their pooled data
         loss = ValidationLoss(Net(), load_validation(config["validation-file"]), cross_entropy)
     excluded = find_nodes(grid, config, "excluded-partitions")
+    # A checkpoint finds a simulation's new ids by these names. Registered ids need none.
     names = [f"partition {partition}" for partition in list_partitions(config, "excluded-partitions")]
     strategy = Robust.from_run_config(
         FedAvg(fraction_evaluate=config["fraction-evaluate"]),
@@ -37,7 +38,7 @@ def main(grid: Grid, context: Context) -> None:
         server_loss=loss,
         trusted_nodes=find_nodes(grid, config, "trusted-partitions"),
         exclude_nodes=excluded,
-        node_names=dict(zip(excluded, names, strict=True)) or None,  # a checkpoint finds their new ids by these
+        node_names=dict(zip(excluded, names, strict=False)) or None,
     )
     strategy.start(
         grid=grid,
