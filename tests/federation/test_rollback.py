@@ -169,6 +169,14 @@ def test_a_resumed_server_needs_its_exclusions_or_readmit(keeps, tmp_path):
 
 
 @pytest.mark.slow
+def test_a_server_resumes_after_an_excluded_worker_was_removed_from_its_nodes(tmp_path):
+    keys = {"federation.checkpoint": str(tmp_path), "federation.resume": True, "federation.quorum": 3}
+    run_server_and_workers(keys | {"federation.rounds": 1, "federation.exclude_nodes": [3]})
+    server, _ = run_server_and_workers(keys | {"federation.rounds": 2, "nodes.count": 3})
+    assert [report.round for report in server.history] == [0, 1]
+
+
+@pytest.mark.slow
 def test_a_server_goes_on_without_the_name_of_a_withdrawn_worker(tmp_path, monkeypatch):
     names = {"server": "server", "York": 0, "Bath": 1, "Leeds": 2, "Hull": 3}
     monkeypatch.setattr("byzflow.federation.processes.deployment.Deployment.map_key_names_to_ids", lambda _: names)

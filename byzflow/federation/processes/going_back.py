@@ -40,7 +40,9 @@ class GoingBack:
     def check_exclusions(self, saved: Mapping[str, Any]) -> None:
         """Raise FederationError if a worker that the checkpoint excludes would count again unasked."""
         readmit = list(map(str, self._deployment.readmit))
-        check_exclusions(self._deployment.checkpoint.file, read_exclusions(saved), self._excluded, readmit, {}, NODE)
+        workers = set(map(str, self._deployment.run.contributors))  # `exclude_nodes` takes no others
+        stored = {node: digest for node, digest in read_exclusions(saved).items() if node in workers}
+        check_exclusions(self._deployment.checkpoint.file, stored, self._excluded, readmit, {}, NODE)
 
     @property
     def _abandoned(self) -> tuple[int, ...]:
