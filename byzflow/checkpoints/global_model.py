@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from byzflow.checkpoints.outputs import EARLIER_COPY, find_versions
+from byzflow.common.files.lookup import is_regular_file
 
 GLOBAL_MODEL_FILE = "global_model.safetensors"
 EARLIER_MODEL, OTHER_MODELS = "earlier_model_sha256", "other_models_sha256"
@@ -40,7 +41,7 @@ def is_saved_model(sha256: str, saved: Mapping[str, Any]) -> bool:
 def has_unsaved_model(checkpoint: Path, saved: Mapping[str, Any]) -> bool:
     """Return whether the model file may have later rounds. A full disk refuses the larger checkpoint first."""
     file = checkpoint.with_name(GLOBAL_MODEL_FILE)
-    return file.is_file() and not is_saved_model(hash_file(file), saved)
+    return is_regular_file(file) and not is_saved_model(hash_file(file), saved)
 
 
 def hash_model_files(checkpoint: Path) -> dict[Path, str]:

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from byzflow.common.files.lookup import is_regular_file
 from byzflow.common.files.output_files import check_kind, replace_file
 from byzflow.errors import CheckpointError, SpecError
 
@@ -52,7 +53,7 @@ def find_versions(file: Path, copies: str = ANY_COPY) -> list[Path]:
         for entry in sorted(path.parent.glob("*")):
             if re.fullmatch(rf"{name}|\.{name}\.(new|saving)", entry.name):
                 files += sorted(entry.rglob("*")) if entry.suffix == ".saving" else [entry]
-    return [file for file in dict.fromkeys(files) if file.is_file()]
+    return [file for file in dict.fromkeys(files) if is_regular_file(file)]
 
 
 def list_written_files(output: Path) -> list[Path]:

@@ -13,6 +13,7 @@ from byzflow.aggregation.state import ByNode, as_checkpoint_error, read_state_fi
 from byzflow.checkpoints import global_model, outputs, run_folder
 from byzflow.checkpoints.history_file import EARLIER
 from byzflow.checkpoints.run_folder import FLOWER_FILE, NOTES, SUSPECT_HISTORY, list_kept_rounds
+from byzflow.common.files.lookup import is_regular_file
 from byzflow.common.text.name_lists import join_names
 from byzflow.errors import CheckpointError, ModelError, SpecError, sanitize_line
 from byzflow.federation.runtime.checkpoint import DATA_DIGEST
@@ -122,7 +123,7 @@ class Footprint:
         clean = {file for number, file in self._kept.items() if number < self._first_round}
         if self.counted_round is None:
             clean |= {model, Path(self._notes.get("model_file", ""))}
-        return [file for file in files if file.is_file() and file not in clean]
+        return [file for file in files if is_regular_file(file) and file not in clean]
 
     def erase_records(self, saved: dict[str, Any]) -> bool:
         """Remove their names, scores and errors from a round in which they have not counted yet. See `Erase`.
