@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -19,6 +20,11 @@ def find_run_progress(claimed_rounds: Iterable[int], f: int) -> int:
     """Return the latest round that f + 1 peers have reached, so at least one honest peer; 0 if there is none."""
     latest_first = sorted(claimed_rounds, reverse=True)
     return latest_first[f] if len(latest_first) > f else 0
+
+
+def find_agreed_round(claimed_rounds: Iterable[int], f: int, own: int) -> int:
+    """Return the latest round that more than f peers claim, so at least one honest peer; `own` if there is none."""
+    return max((round for round, count in Counter(claimed_rounds).items() if count > f), default=own)
 
 
 def compute_median_state(states: Sequence[State], own: State, f: int) -> State:

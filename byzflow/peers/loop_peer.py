@@ -3,6 +3,7 @@
 Each peer sends one state a round to all others: FIRST in round 0, then TRAINED, and DONE once its loop has ended.
 The first round with more than f DONE is the last. All peers take the median of that round, and so end with one model.
 A peer that connects later gets MIXED, the model from which the sender's next round starts.
+Before any state, each peer sends RESUMED: the mixes of its save, and once it has joined, the number that it has taken.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from torch import Tensor
 
 from byzflow.actors.mailbox import Message
 from byzflow.errors import ActorError, FederationError, QuorumLost
-from byzflow.peers.catch_up import compute_median_state, find_run_progress
+from byzflow.peers.catch_up import compute_median_state, find_agreed_round, find_run_progress
 from byzflow.peers.first_model import choose_first_state
 from byzflow.peers.links import CONNECT_GRACE_S, NEVER_CONNECTED, Address, LinkedNode, format_url, resolve_key_folder
 from byzflow.peers.mixer import Received
 from byzflow.peers.module_state import ModuleState, State
 from byzflow.peers.network.local import FIRST_WAIT_WARNING_S
 from byzflow.peers.network.messages import NodeId
-from byzflow.peers.network.protocol import Contract, check_no_value
+from byzflow.peers.network.protocol import MAX_ROUND, Contract, check_no_value
 from byzflow.peers.network.tcp import EARLIER_RUN, TcpNetwork
 from byzflow.peers.notices import NOTICE, PLAN, Notice, Notices, check_notice, check_plan, is_unchanged
 from byzflow.records.record import RoundRecord
@@ -43,6 +44,7 @@ from byzflow.verdicts.pace import MIN_DELAY_S, StepTimes
 log = getLogger("byzflow")
 FIRST, TRAINED, DONE, MIXED = STATE_TYPES = ("first", "trained", "done", "mixed")
 LEAVING = "leaving"
+RESUMED = "resumed"
 FINISHED_EARLY = "it had finished its training, so the later mixes lack its data"
 MAX_TIMEOUTS = 2  # in a row; then a late peer must first show that it is fast enough
 
@@ -96,6 +98,7 @@ class LoopPeer(LinkedNode):
         """Whether the last median lacked a model that may have reached other peers, and changed theirs."""
         self.earlier_mixes = 0
         """Those before all peers were resumed. The rounds on the wire begin anew."""
+        self._resumed: dict[NodeId, int] = {}  # as the other peers claim them
         self._round = 0  # the next one to finish
         self._own_offer: Offer | None = Offer(FIRST, state)
         self._offers: dict[NodeId, dict[int, Offer]] = {node: {} for node in self._since}
@@ -121,18 +124,26 @@ class LoopPeer(LinkedNode):
         """Those of the run, which this peer may have joined late."""
         return self.earlier_mixes + max(self._round - 1, 0)
 
-    async def join(self, module: ModuleState, first_buffers: str) -> None:
-        """Agree on a first model, or catch up with a run that has begun."""
+    async def join(self, module: ModuleState, first_buffers: str, last_start: int) -> None:
+        """Agree on a first model and on `earlier_mixes`, or catch up with a run that has begun.
+
+        `last_start` stands for the earlier mixes of such a run if its peers do not agree on them.
+        """
         await self._wait_for_peers()
-        oldest = [min(offers.items()) for offers in self._offers.values() if offers]
-        started = [(round, offer) for round, offer in oldest if offer.type != FIRST]
+        oldest = {node: min(offers.items()) for node, offers in self._offers.items() if offers}
+        started = {node: (round, offer) for node, (round, offer) in oldest.items() if offer.type != FIRST}
         if len(started) > self._f:
-            self._round = find_run_progress((round for round, _ in started), self._f)
-            self.say(f"the run has begun: continuing after round {self._round}")
-            state = await self._compute_median([offer for _, offer in started])
+            self._round = find_run_progress((round for round, _ in started.values()), self._f)
+            claims = [claim for node, claim in self._resumed.items() if node in started]
+            self.earlier_mixes = find_agreed_round(claims, self._f, last_start)
+            self.say(f"the run has begun: continuing after round {self.earlier_mixes + self._round}")
+            state = await self._compute_median([offer for _, offer in started.values()])
         else:
-            others = [offer.state for _, offer in oldest if offer.state]
+            claims = [self.earlier_mixes, *self._resumed.values()]
+            self.earlier_mixes = find_agreed_round(claims, self._f, self.earlier_mixes)
+            others = [offer.state for _, offer in oldest.values() if offer.state]
             state = await asyncio.to_thread(choose_first_state, module, self.state, others, self._f, first_buffers)
+        self.network.post(tuple(self._offers), RESUMED, self.earlier_mixes, 0)
         self._end_round(state)
 
     async def exchange(self, state: State, type: str = TRAINED) -> Received | None:
@@ -203,6 +214,7 @@ class LoopPeer(LinkedNode):
         accepts: dict[str, Any] = dict.fromkeys(STATE_TYPES, (self._check_state, self._receive_offer))
         accepts[LEAVING] = check_no_value, self._note_leaver
         accepts[NOTICE] = check_notice, self._keep_notice
+        accepts[RESUMED] = _check_mixes, self._keep_resumed
         accepts[PLAN] = check_plan, self._keep_plan
         network = TcpNetwork(
             id,
@@ -390,6 +402,9 @@ class LoopPeer(LinkedNode):
     def _keep_plan(self, message: Message) -> None:
         self.notices.plans[message.sender] = message.value
 
+    def _keep_resumed(self, message: Message) -> None:
+        self._resumed[message.sender] = message.value
+
     def _note_leaver(self, message: Message) -> None:
         if self._round or self._offers[message.sender]:  # else it ends an earlier run at the same addresses
             self._leavers.add(message.sender)
@@ -406,6 +421,7 @@ class LoopPeer(LinkedNode):
         self.notices.received.pop(node, None)
         if self.is_over or node in self._leavers:
             return
+        self.network.post([node], RESUMED, self.earlier_mixes, 0)
         if node in self.notices.sent:  # before any model, so that the next mix knows it
             self.network.post([node], NOTICE, list(self.notices.sent[node]), max(self._round - 1, 0))
         if self._round:
@@ -433,6 +449,10 @@ class LoopPeer(LinkedNode):
         self._dial_reasons[node] = reason
         if not reason.endswith(EARLIER_RUN) and self._dial_errors.should_log((url, reason)):
             self.warn(f"node {node}: {reason}")
+
+
+def _check_mixes(contract: Contract, value: Any) -> str | None:
+    return None if type(value) is int and 0 <= value < MAX_ROUND else "no number of mixes"
 
 
 def _do_models_differ(offers: Iterable[Offer]) -> bool:
