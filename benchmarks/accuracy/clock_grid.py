@@ -52,7 +52,7 @@ class ClockGrid(Grid):
     def share_clock(self) -> Iterator[None]:
         """Let `Robust` use this clock."""
         with ExitStack() as stack:
-            for module in "grace", "stragglers":
+            for module in "exchange", "grace", "stragglers":
                 stack.enter_context(mock.patch(f"byzflow_flower.robust.waits.{module}.time", self))
             stack.enter_context(
                 mock.patch("byzflow_flower.robust.waits.waiting.QUIET_SECONDS", 0)
@@ -60,8 +60,7 @@ class ClockGrid(Grid):
             stack.enter_context(
                 mock.patch("byzflow_flower.robust.waits.downloads.PATIENCE_S", None)
             )  # a pull takes no time
-            if hasattr(strategy_utils, "monotonic"):  # from 1.43 on, Flower's loop polls by itself
-                stack.enter_context(mock.patch.multiple(strategy_utils, monotonic=self.monotonic, sleep=self.sleep))
+            stack.enter_context(mock.patch.multiple(strategy_utils, monotonic=self.monotonic, sleep=self.sleep))
             yield
 
     def get_node_ids(self) -> list[int]:

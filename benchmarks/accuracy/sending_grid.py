@@ -12,7 +12,7 @@ from byzflow_flower.robust.wrapped.start_call import START_TIMEOUT
 
 
 class SendingGrid(LocalGrid):
-    """From version 1.43 on, Flower's loop pushes and pulls. It then gets the replies of `send_and_receive` too."""
+    """Flower's loop pushes and pulls. Here it gets the replies of `send_and_receive` too."""
 
     _held: Sequence[Message] = ()
 

@@ -5,7 +5,6 @@ import socket
 import socketserver
 import threading
 from contextlib import ExitStack, closing, suppress
-from importlib.metadata import version
 from types import SimpleNamespace
 from unittest import mock
 
@@ -22,7 +21,6 @@ from examples.flower_deployment import deploy
 from tests.flower.timed_runs import TIMEOUT_S, count_updates, make_clock_grid, run_on_clock
 from tests.flower_home import CAN_FIND_PROCESSES, stop_processes_with_env
 
-FLOWER_VERSION = tuple(map(int, version("flwr").split(".")[:2]))
 GRACE_S = 10
 MODEL_BYTES = 4_000_000
 UPLOAD_BYTES_PER_S = 8_000
@@ -167,7 +165,6 @@ def test_an_error_of_a_pull_reaches_the_app():
 
 
 @pytest.mark.medium
-@pytest.mark.skipif(FLOWER_VERSION < (1, 41), reason="it uses the modules of flwr 1.41")
 def test_closing_ends_the_threads_in_which_flower_waits_for_arrays():
     from flwr.supercore.inflatable.inflatable_utils import ObjectUnavailableError
     from flwr.superlink.grid import http_grid
@@ -190,7 +187,6 @@ def test_closing_ends_the_threads_in_which_flower_waits_for_arrays():
 
 
 @pytest.mark.medium
-@pytest.mark.skipif(FLOWER_VERSION < (1, 41), reason="it uses the modules of flwr 1.41")
 def test_a_superlink_is_asked_for_all_replies_at_once_and_uploads_block_none():
     from flwr.common.serde import message_to_proto
     from flwr.proto.message_pb2 import PullObjectResponse
@@ -208,7 +204,7 @@ def test_a_superlink_is_asked_for_all_replies_at_once_and_uploads_block_none():
             objects |= {key: part.deflate() for key, part in get_all_nested_objects(reply).items()}
 
     def pull_messages(request):
-        ids = request.message_ids if hasattr(request, "message_ids") else request.reply_to_message_ids.vals
+        ids = request.reply_to_message_ids.vals
         polls.append(len(ids))
         ready = [replies.pop(key) for key in ids if key in replies]
         trees = map(get_object_tree, ready)
@@ -295,7 +291,7 @@ def test_a_message_that_expires_in_a_push_neither_drops_the_others_nor_hides_ano
             return [f"to {message.metadata.dst_node_id}" for message in messages]
 
     stragglers = Stragglers()
-    stragglers._grid = Grid()
+    stragglers.grid = Grid()
     messages = [Message(RecordDict(), node, "train") for node in (10, 11, 12)]
     if is_link_down:
         with pytest.raises(ConnectionError, match="refused"):
@@ -340,7 +336,6 @@ class ThrottlingProxy(socketserver.ThreadingTCPServer):
 @pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.skipif(not CAN_FIND_PROCESSES, reason="looks in /proc for what is left running")
-@pytest.mark.skipif(FLOWER_VERSION < (1, 41), reason="it uses the commands of flwr 1.41")
 def test_a_superlink_with_a_throttled_and_a_killed_node(tmp_path):
     app = tmp_path / "source"
     app.mkdir()

@@ -51,6 +51,7 @@ from byzflow_flower.gossip.round_audit import (
 from byzflow_flower.robust.log_filter import install_log_filters
 from byzflow_flower.robust.replies.validation import BadReply, get_only_record
 from byzflow_flower.robust.stored.checkpoint import Evaluate
+from byzflow_flower.robust.waits.exchange import send_and_receive
 from byzflow_flower.robust.waits.waiting import POLL_SECONDS, choose_patience
 
 log = getLogger("flwr").log  # Flower's own logger
@@ -78,9 +79,9 @@ class GossipStrategy:
     `Strategy`, because there is no global model, but `start` has the same arguments and result.
 
     The server does not judge models for the nodes. It relays replies with one ArrayRecord that is no larger than the
-    initial model, and reports all others. If a node fails, is silent or sends an unreadable model, it continues from
-    its last good model. Its neighbours mix without it. So a round is bounded: 2 n messages, each of at most 1 + degree
-    models, and two timeouts. A client with "auto" also gets its model from before the training.
+    initial model, and reports all others. If a node fails, leaves, is silent or sends an unreadable model, it continues
+    from its last good model. Its neighbours mix without it. So a round is bounded: 2 n messages, each of at most
+    1 + degree models, and two timeouts. A client with "auto" also gets its model from before the training.
 
     A node keeps its place in the graph by its node id. A SuperNode that restarts keeps its id only with a registered
     key. Under a new id it is not used, and a warning says so.
@@ -293,7 +294,7 @@ class GossipStrategy:
         self, grid: Grid, messages: Sequence[Message], timeout: float, initial: SentModel
     ) -> tuple[Answers, list[Rejection]]:
         """Send messages, and return each node's model with its reply, and the nodes whose replies cannot be relayed."""
-        replies = list(grid.send_and_receive(messages, timeout=timeout))
+        replies = send_and_receive(grid, messages, timeout)
         asked = {message.metadata.message_id: message.metadata.dst_node_id for message in messages}
         unanswered = set(asked.values())
         answers: Answers = {}
@@ -301,7 +302,7 @@ class GossipStrategy:
         bound = _count_bytes(initial.record)
         for reply in replies:
             node = reply.metadata.src_node_id
-            if reply.has_error():  # the SuperLink reports lost nodes in its own name
+            if reply.has_error():  # a grid may report a lost reply in its own name
                 node = asked.get(reply.metadata.reply_to_message_id, node)
             if node not in unanswered:
                 rejected.append(Rejection(node, "it was not asked, or has answered already", malformed=False))

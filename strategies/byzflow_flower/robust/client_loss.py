@@ -25,6 +25,7 @@ from byzflow_flower.audit.names import insert_names
 from byzflow_flower.robust.options import parse_node_ids
 from byzflow_flower.robust.replies.claims import as_float
 from byzflow_flower.robust.replies.validation import describe_error
+from byzflow_flower.robust.waits.exchange import send_and_receive
 from byzflow_flower.robust.waits.waiting import DEPLOYMENT_SECONDS, wait_for_validators
 from byzflow_flower.robust.wrapped.privacy import VALIDATORS_SEE_UPDATES, find_noisy_wrappers
 from byzflow_flower.robust.wrapped.start_call import StartCall
@@ -181,7 +182,7 @@ class Validators(StoredPart):
         """Add each node's loss, and return the reason for each node that sent an error or NaN."""
         messages = {node: self._make_message(node, model) for node in self._active}
         timeout = self.settings.timeout or self.timeout
-        received = self._grid.send_and_receive(list(messages.values()), timeout=timeout)
+        received = send_and_receive(self._grid, list(messages.values()), timeout)
         replies = {reply.metadata.src_node_id: reply for reply in received}
         failures = {}
         for node in messages:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from contextlib import closing, nullcontext
+from contextlib import ExitStack, closing, nullcontext
 from functools import partial
 from logging import getLogger
 from statistics import mode
@@ -22,7 +22,10 @@ from byzflow_flower.audit.round_audit import CLIENT_ERROR
 from byzflow_flower.robust.log_filter import log_verdict_after
 from byzflow_flower.robust.run import RobustRun, Wrapper
 from byzflow_flower.robust.stored.checkpoint import ResumableRun
+from byzflow_flower.robust.waits.exchange import bound_waits
+from byzflow_flower.robust.waits.stragglers import unwrap_grid
 from byzflow_flower.robust.waits.waiting import Sampling
+from byzflow_flower.robust.wrapped.metric_functions import is_from_flower
 from byzflow_flower.robust.wrapped.start_call import StartCall
 from byzflow_flower.robust.wrapped.wrapping import wrap_with_outer_steps
 
@@ -43,11 +46,13 @@ def run_rounds(robust: Wrapper, run: RobustRun, call: StartCall, flower_loop: Ca
     if run.checkpoint is not None:
         folder = RunFolder(run.checkpoint, getLogger("flwr").warning, keeps_rounds=bool(run.trail.kept_folder))
     lock = nullcontext() if folder is None else folder.lock
-    with lock, log_verdict_after(run.trail), call.share_timeout(), closing(run):
+    with lock, log_verdict_after(run.trail), call.share_timeout(), closing(run), ExitStack() as stack:
         run.stragglers.watches_run = True
         for argument in (*call.args, *call.kwargs.values()):  # a strategy's own loop may have another name for it
             if argument is grid or isinstance(argument, Grid):
                 _attach_grace(run, argument)
+                if is_from_flower(getattr(unwrap_grid(argument), "send_and_receive", None)):
+                    bound_waits(argument, stack)
         if folder is not None:
             with closing(ResumableRun(robust, run, folder)) as steps:
                 run.has_opened_checkpoint = True

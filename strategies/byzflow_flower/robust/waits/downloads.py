@@ -169,7 +169,7 @@ def _pull_objects(pull_objects: Callable[..., Any], *args: Any, **options: Any) 
                 download.awaits_upload = True
                 raise
 
-    retries = dict.fromkeys(["max_time", "max_tries_per_object"])  # at these limits, older versions raise an error
+    retries = dict.fromkeys(["max_time", "max_tries_per_object"])  # at these limits, Flower would drop the reply
     retries |= dict.fromkeys(["initial_backoff", "backoff_cap"], POLL_SECONDS)
     try:
         return pull_objects(*args, **options | retries | {"pull_object_fn": pull_unless_cancelled})

@@ -17,23 +17,19 @@ from byzflow import Operator
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.errors import ArgumentError, SpecError
 from byzflow_flower.internals import find_loop_timeout
+from byzflow_flower.robust.waits.exchange import Wait, exchange_messages, wait_for_replies
 from byzflow_flower.robust.waits.stragglers import (
     Step,
     Stragglers,
-    has_expired,
     intercept_method,
     is_local_grid,
     overrides_sending,
     unwrap_grid,
 )
-from byzflow_flower.robust.waits.waiting import POLL_SECONDS
 from byzflow_flower.robust.wrapped.privacy import find_privacy_wrappers
 from byzflow_flower.robust.wrapped.wrapping import is_older_api
 
 logger = getLogger("flwr")  # Flower's own
-MAX_PULLS_PER_S = 20
-MAX_POLL_S = 3  # as in `send_and_receive` of Flower's grid
-ROLL_CALL_S = 1.0
 NEEDS_LOOP = "grace needs Robust's own start, and a loop that passes each step to grid.send_and_receive: remove grace"
 
 
@@ -55,10 +51,10 @@ def prepare_grace(seconds: Any, strategy: object, f: int) -> Grace | None:
 
 
 class Grace:
-    """Takes the place of the grid's `send_and_receive` for the steps of one `Robust`. Other messages pass.
+    """Takes the place of the grid's `send_and_receive` for the steps of one `Robust`.
 
-    From version 1.43 on, Flower's loop pushes a step, and waits for the ids that it got. So that push lasts until the
-    step ends, and returns only the ids with a reply in time.
+    Flower's loop pushes a step, and waits for the ids that it got. So that push lasts until the step ends, and returns
+    only the ids with a reply in time.
     """
 
     def __init__(self, seconds: float) -> None:
@@ -87,7 +83,7 @@ class Grace:
             messages = list(messages)
             step = stragglers.step
             if step is None or not _belong_to(step, messages):
-                return send(messages, timeout=timeout)
+                return exchange_messages(grid, send, messages, timeout=timeout)
             if len(messages) < min(self._needed, len(step.messages)) and "batches" not in self._warned:
                 self._warned.add("batches")
                 text = "%s: despite grace, a batch of %d messages waits for all: send the step's %d in one call"
@@ -135,44 +131,29 @@ class Grace:
         self, stragglers: Stragglers, step: Step, unsent: list[Message], is_usable: Callable[[str, Message], bool]
     ) -> list[Message]:
         """Send each message once its node is free, and return the replies that are in time."""
-        replies: list[Message] = []
+        wait = Wait(unsent, stragglers.timeout)
         usable: set[int] = set()
         started = time.monotonic()
-        seconds = 0.0
-        end = stragglers.timeout
         pause_start, pause_end = self._pauses.get(step.name, (0.0, 0.0))
-        quorum_s = None
-        next_roll_call = ROLL_CALL_S
-        while True:
-            arrived = stragglers.pull_replies(set(stragglers.requests), step.pushed_ids)
-            stragglers.record_replies(step, arrived)
-            replies += arrived
-            usable |= {reply.metadata.src_node_id for reply in arrived if is_usable(step.name, reply)}
-            if seconds >= next_roll_call:  # as in Flower's loop, nobody awaits a node that left
-                next_roll_call = seconds + ROLL_CALL_S
-                connected = set(self.grid.get_node_ids())
-                unsent = [message for message in unsent if message.metadata.dst_node_id in connected]
-                step.pushed_ids -= stragglers.mark_lost_requests(connected)
+        quorum_s: float | None = None
+
+        def hold_back(arrived: list[Message]) -> Collection[int]:
+            nonlocal quorum_s
+            usable.update(reply.metadata.src_node_id for reply in arrived if is_usable(step.name, reply))
             has_quorum = len(usable) >= self._needed
-            if quorum_s is None and has_quorum and not self._awaits_validator(stragglers, step, unsent):
+            if quorum_s is None and has_quorum and not self._awaits_validator(stragglers, step, wait.unsent):
                 quorum_s = time.monotonic() - started
-                end = min(end, quorum_s + self.seconds)
-                unsent = []
-            if seconds < end and not pause_start < seconds <= pause_end:
-                busy = stragglers.find_busy_nodes(step.name)
-                ready = [message for message in unsent if message.metadata.dst_node_id not in busy]
-                unsent = [message for message in unsent if message.metadata.dst_node_id in busy]
-                step.pushed_ids.update(stragglers.push_requests(step.name, ready))
-            unsent = [message for message in unsent if not has_expired(message)]
-            is_waiting = not step.pushed_ids.isdisjoint(stragglers.requests)
-            if seconds >= end or not (unsent or is_waiting):
-                break
-            pause = stragglers.downloads.calls / MAX_PULLS_PER_S
-            time.sleep(min(max(pause, POLL_SECONDS), MAX_POLL_S))
-            seconds = time.monotonic() - started
+                wait.end = min(wait.end, quorum_s + self.seconds)
+                wait.unsent = []
+            if pause_start < wait.seconds <= pause_end:
+                return {message.metadata.dst_node_id for message in wait.unsent}
+            return stragglers.find_busy_nodes(step.name)
+
+        replies = wait_for_replies(stragglers, step, wait, hold_back)
         if quorum_s is not None:
+            stragglers.set_patience(step, wait.end)
             usual_s = median(step.arrivals.values()) - (started - step.started)
-            self._pauses[step.name] = max(0.0, end - usual_s), end
+            self._pauses[step.name] = max(0.0, wait.end - usual_s), wait.end
             for node in stragglers.times.add_quorum(step.name, quorum_s, step.arrivals, step.list_missing()):
                 text = "train: grace=%g keeps leaving %s behind, so the model lacks its data and its own classes"
                 logger.warning(text, self.seconds, stragglers.format_nodes([node]))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -36,6 +37,8 @@ HUNG_WARNING = (
     "If it is only slow, raise the timeout, or set hung_timeouts=None to always wait"
 )
 FIRST_NOTICE_S = 180
+PATIENCE_FACTOR = 3  # times the length of a step, or of the node's last late reply
+MAX_DOUBLINGS = 20  # a float must hold the pause
 TIMEOUT_SHARE = 0.99  # Flower measures its timeout on another clock
 
 
@@ -49,7 +52,9 @@ class Request:
     free: float  # until then, its node worked on earlier messages
     pending: float  # when it was last known to have no reply
     is_own: bool = True  # False if the app has sent it, and may still pull its reply
-    may_be_lost: bool = False  # its node has been disconnected since
+    may_be_lost: bool = False  # it has expired, or its node has been disconnected since
+    expiry: float = math.inf  # as a timestamp
+    patience: float = math.inf  # with `grace`, the seconds after which its node is asked again
 
 
 @dataclass
@@ -60,7 +65,7 @@ class Step:
     messages: list[Message]
     started: float
     arrivals: dict[int, float] = field(default_factory=dict)
-    pushed_ids: set[str] = field(default_factory=set)  # by `grace`
+    pushed_ids: set[str] = field(default_factory=set)  # by `wait_for_replies`
     next_notice_s: float = FIRST_NOTICE_S
     has_grace: bool = False
     collected: list[Message] | None = None  # by `grace`, until the loop pulls them
@@ -76,8 +81,12 @@ def unwrap_grid(grid: Any) -> Any:
     return grid
 
 
+def get_expiry(message: Message) -> float:
+    return message.metadata.created_at + message.metadata.ttl
+
+
 def has_expired(message: Message) -> bool:
-    return message.metadata.created_at + message.metadata.ttl <= datetime.now(UTC).timestamp()
+    return get_expiry(message) <= datetime.now(UTC).timestamp()
 
 
 def is_local_grid(grid: Any) -> bool:
@@ -112,24 +121,31 @@ def intercept_method(grid: Any, name: str, function: Callable[..., Any], until: 
     return True
 
 
+def show_replies(grid: Any, replies: list[Message]) -> None:
+    """Show replies that were pulled on other threads to the `Robust` that watches this grid, if there is one."""
+    if isinstance(grid.pull_messages, _Interception):
+        grid.pull_messages.func(lambda: replies)
+
+
 class Stragglers:
     """The unanswered messages of a run.
 
     A node is hung once it has missed `hung_timeouts` in a row: of all steps, or of one kind while it answers the other.
     """
 
-    def __init__(self, hung_timeouts: int | None = HUNG_TIMEOUTS) -> None:
+    def __init__(self, hung_timeouts: int | None = HUNG_TIMEOUTS, grid: Any = None) -> None:
         self.hung_timeouts = hung_timeouts
         self.names: Mapping[int, str] = {}
         self.times = StepTimes()
         self.timeout: Any = math.inf
         self.step: Step | None = None
         self.requests: dict[str, Request] = {}  # by message id
-        self._grid: Any = None
-        self.downloads = Downloads()
+        self.grid = grid
+        self.downloads = Downloads(grid)
         self._hung: dict[str, set[int]] = {step: set() for step in STEPS}  # when the last such step began
         self._timeouts = self._make_counts()
         self._last_heard: dict[tuple[int, str], float] = {}  # by node and step
+        self._late_s: dict[tuple[int, str], float] = {}  # what the last late reply took
         self._watch = ExitStack()
         self.watches_run = False  # also between its steps, until `close`
         self._is_app_collecting = False  # late replies
@@ -141,9 +157,9 @@ class Stragglers:
         if not messages or is_local_grid(grid):
             return messages
         self._watch.close()
-        if grid is not self._grid:
+        if grid is not self.grid:
             self.downloads.close()
-            self._grid = grid
+            self.grid = grid
             self.downloads = Downloads(grid)
             self._is_app_collecting = False
             self.requests.clear()
@@ -206,18 +222,31 @@ class Stragglers:
         return {node for step, nodes in self._hung.items() for node in nodes if self._is_hung(node, step)}
 
     def find_busy_nodes(self, step: str) -> set[int]:
-        """Return the nodes that owe a reply. A restart loses messages, so a timeout or an absence ends that."""
-        earliest = time.monotonic() - self.timeout
+        """Return the nodes that owe a reply. A restart loses messages, so time or an absence ends that."""
+        now = time.monotonic()
         busy = set()
         for request in self.requests.values():
             hangs_only_elsewhere = self._is_hung(request.node, request.step) and not self._is_hung(request.node, step)
-            if request.sent > earliest and not (request.may_be_lost or hangs_only_elsewhere):
+            is_overdue = now >= request.sent + min(request.patience, self.timeout)
+            if not (is_overdue or request.may_be_lost or hangs_only_elsewhere):
                 busy.add(request.node)
         return busy
 
+    def set_patience(self, step: Step, seconds: float) -> None:
+        """Set when to ask the nodes again that a step of this length has left behind.
+
+        A lost message looks like a slow one. The pause doubles with each reply that a node owes, so few queue up.
+        """
+        owed = Counter(request.node for request in self.requests.values())
+        for message_id in step.pushed_ids.intersection(self.requests):
+            request = self.requests[message_id]
+            expected_s = max(seconds, self._late_s.get((request.node, step.name), 0.0))
+            request.patience = PATIENCE_FACTOR * expected_s * 2 ** min(owed[request.node] - 1, MAX_DOUBLINGS)
+
     def mark_lost_requests(self, connected: Collection[int]) -> set[str]:
-        """Return the ids of the requests to nodes that have left. Such a node is asked again once it is back."""
-        lost = {message_id for message_id, request in self.requests.items() if request.node not in connected}
+        """Return the ids of the requests that have expired, or whose nodes have left. These nodes are asked again."""
+        now = datetime.now(UTC).timestamp()
+        lost = {key for key, request in self.requests.items() if request.node not in connected or request.expiry <= now}
         for message_id in lost:
             self.requests[message_id].may_be_lost = True
         return lost
@@ -227,16 +256,15 @@ class Stragglers:
         sent = time.monotonic()
         messages = [message for message in messages if not has_expired(message)]
         try:
-            ids = list(self._grid.push_messages(messages)) if messages else []
+            ids = list(self.grid.push_messages(messages)) if messages else []
         except Exception:
             if not any(map(has_expired, messages)):
                 raise
             return self.push_requests(step, messages)  # without those that have expired on their way
-        if len(ids) != len(messages):  # Flower's simulation omits a refused message
-            ids = [message.metadata.message_id for message in messages]
-        for message_id, message in zip(ids, messages, strict=True):
+        for message_id, message in zip(ids, messages, strict=False):  # a push that is too large returns no ids
             if message_id:
-                self.requests[message_id] = Request(message.metadata.dst_node_id, step, sent, free=sent, pending=sent)
+                node = message.metadata.dst_node_id
+                self.requests[message_id] = Request(node, step, sent, sent, sent, expiry=get_expiry(message))
         return ids
 
     def pull_replies(self, ids: Collection[str], awaited_ids: Collection[str] = ()) -> list[Message]:
@@ -247,7 +275,7 @@ class Stragglers:
                 ids_by_node.setdefault(request.node, []).append(message_id)
         polled = time.monotonic()
         self.downloads.cancel_others(self.requests)
-        pull = self._grid.pull_messages
+        pull = self.grid.pull_messages
         unwatched_pull = pull.args[-1] if isinstance(pull, _Interception) else pull
         pulled = self.downloads.pull_replies(unwatched_pull, ids_by_node.values())
         by_id = {reply.metadata.reply_to_message_id: reply for reply in pulled}
@@ -283,7 +311,7 @@ class Stragglers:
         return join_names((name_node(node, self.names.get(node)) for node in sorted(nodes)), MAX_NAMES)
 
     def _make_counts(self) -> dict[str, TimeoutCounts]:
-        return {step: TimeoutCounts(self.hung_timeouts or math.inf) for step in (ANY_STEP, *STEPS)}
+        return defaultdict(partial(TimeoutCounts, self.hung_timeouts or math.inf))
 
     def _end_step(self) -> None:
         self.step = None
@@ -332,7 +360,7 @@ class Stragglers:
 
     def _probe_hung_nodes(self, step: str, messages: Sequence[Message], members: Collection[int]) -> set[int]:
         """Return the hung nodes, and send each its message once per timeout. In an outage, none counts as hung."""
-        if overrides_sending(self._grid):
+        if overrides_sending(self.grid):
             return set()
         try:
             self._pull_late_replies()
@@ -357,7 +385,7 @@ class Stragglers:
         self._record_collected_replies([*args, *kwargs.values()], replies)
         if step is None or step.has_grace:  # `grace` pulls all its replies itself
             return replies
-        if self.requests and not overrides_sending(self._grid):
+        if self.requests and not overrides_sending(self.grid):
             with suppress(Exception):  # the next step logs it
                 self._pull_late_replies()
         self.record_replies(step, replies)
@@ -373,6 +401,7 @@ class Stragglers:
             node, step = request.node, request.step
             seconds = self.times.late.add_late_reply(node, step, request.sent, request.free, time.monotonic())
             self.times.add_late_reply(node, step, seconds)
+            self._late_s[node, step] = seconds
         self._record_answer(request.node, request.step)
         self._drop_lost_requests({request.node}, request.step, request.sent)
 
