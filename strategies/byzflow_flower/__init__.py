@@ -1,4 +1,4 @@
-"""Robust strategies, gossip and attacks for Flower (Message API, flwr 1.28 to 1.47).
+"""Robust strategies, gossip and attacks for Flower (Message API, flwr 1.47).
 Importing this package imports neither flwr nor torch."""
 
 from __future__ import annotations

@@ -10,29 +10,29 @@ import sys
 from collections.abc import Callable, Iterable
 from copy import copy
 from functools import partial
-from importlib import import_module
 from typing import Any
 
 from flwr.app import ArrayRecord, Message
 from flwr.serverapp.strategy import FedAvg, Strategy
+from flwr.supercore.run import Run
+from flwr.supercore.task_identity import TaskIdentity
 
 from byzflow.common.private_names import PrivateNames, check_private_names
 
 NOISE_STEP = "_add_noise_to_aggregated_arrays"
 STRATEGY_NAMES = (
     PrivateNames("flwr.serverapp.strategy:FedAvg", "_check_and_log_replies"),
-    PrivateNames("flwr.serverapp.strategy:DifferentialPrivacyServerSideFixedClipping", NOISE_STEP, since=(1, 41)),
+    PrivateNames("flwr.serverapp.strategy:DifferentialPrivacyServerSideFixedClipping", NOISE_STEP),
 )
 HTTP_GRID = "flwr.superlink.grid.http_grid"
 GRID_NAMES = (
     PrivateNames("flwr.app:Metadata", "_message_id _run_id _src_node_id"),
-    PrivateNames("flwr.app:Array", "_chunks", since=(1, 41)),
-    PrivateNames(HTTP_GRID, "pull_objects", since=(1, 41), is_optional=True),
-    PrivateNames(f"{HTTP_GRID}:HttpGrid", "_runtime_client _client", since=(1, 41), is_optional=True),
-    PrivateNames("flwr.supercore.run:Run", "create_empty", since=(1, 41)),
-    PrivateNames("flwr.supercore.task_identity:TaskIdentity.__class__", "node_id run_id task_id", since=(1, 41)),
+    PrivateNames("flwr.app:Array", "_chunks"),
+    PrivateNames(HTTP_GRID, "pull_objects", is_optional=True),
+    PrivateNames(f"{HTTP_GRID}:HttpGrid", "_runtime_client _client", is_optional=True),
+    PrivateNames("flwr.supercore.run:Run", "create_empty"),
+    PrivateNames("flwr.supercore.task_identity:TaskIdentity.__class__", "node_id run_id task_id"),
 )
-DEPLOYMENT_GRIDS = (HTTP_GRID, "flwr.superlink.grid.grpc_grid", "flwr.server.grid.grpc_grid")
 PRIVATE_NAMES = STRATEGY_NAMES + GRID_NAMES
 
 CHECK_REPLIES_STEP = "_check_and_log_replies"
@@ -64,13 +64,8 @@ class UncheckedFedAvg(FedAvg):
 def set_server_identity() -> None:
     """Let this process create messages although Flower did not start it. Inside a run, do nothing.
 
-    Since flwr 1.41, `Message(...)` takes its run and node from an identity of the process, and raises an error without
-    one.
+    `Message(...)` takes its run and node from an identity of the process, and raises an error without one.
     """
-    try:
-        from flwr.supercore.task_identity import TaskIdentity
-    except ImportError:  # before 1.41, the grid sets them when it sends
-        return
     for name, value in {"run_id": RUN_ID, "node_id": SERVER_NODE_ID, "task_id": 1}.items():
         try:
             getattr(TaskIdentity, name)
@@ -98,10 +93,9 @@ def find_loop_timeout(default: float | None) -> Any:
 
 def wrap_object_pulls(wrapper: Callable[..., Any]) -> None:
     """Let a deployment's grid call `wrapper(pull_objects, ...)` in place of its wait for the arrays of a reply."""
-    for name in DEPLOYMENT_GRIDS:  # its place depends on the version
-        names = getattr(sys.modules.get(name), "__dict__", {})
-        if "pull_objects" in names and not isinstance(names["pull_objects"], partial):
-            names["pull_objects"] = partial(wrapper, names["pull_objects"])
+    module: Any = sys.modules.get(HTTP_GRID)
+    if module is not None and not isinstance(module.pull_objects, partial):
+        module.pull_objects = partial(wrapper, module.pull_objects)
 
 
 def list_arrivals(pull: Any, ids: list[str]) -> dict[str, Callable[[list[str]], Iterable[Message]]] | None:
@@ -125,7 +119,7 @@ def list_arrivals(pull: Any, ids: list[str]) -> dict[str, Callable[[list[str]], 
         responses.append(client.PullMessages(request))
         return type(responses[0])()
 
-    pull_from(keep_response, ids)  # Flower builds the request, whose fields depend on its version
+    pull_from(keep_response, ids)  # Flower builds the request
     pulls: dict[str, Callable[[list[str]], Iterable[Message]]] = {}
     for response in responses:
         for message, tree in zip(response.messages_list, response.message_object_trees, strict=True):
@@ -153,8 +147,4 @@ def set_sender(message: Message, node: int) -> None:
 
 
 def create_empty_run(run_id: int) -> Any:
-    try:
-        module = import_module("flwr.supercore.run")
-    except ImportError:
-        module = import_module("flwr.common.typing")  # before 1.41
-    return module.Run.create_empty(run_id)
+    return Run.create_empty(run_id)

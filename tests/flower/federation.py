@@ -88,8 +88,8 @@ def make_grid(n: int = CLIENTS, hostile: Mapping[int, ClientApp] | None = None, 
 
 
 def is_untrained(result):
-    """Without a step, Flower's result has the first model, or no arrays in earlier versions."""
-    return not result.arrays or result.arrays == make_initial_model()
+    """Without a step, Flower's result has the first model."""
+    return result.arrays == make_initial_model()
 
 
 def run_strategy(strategy: Strategy, on: Any, rounds: int = 3, arrays: ArrayRecord | None = None) -> Result:

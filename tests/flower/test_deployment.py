@@ -8,7 +8,6 @@ import shutil
 import subprocess
 import sys
 import time
-from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -17,7 +16,6 @@ from examples.flower_deployment import deploy
 from tests.flower_home import CAN_FIND_PROCESSES, find_processes_with_env, stop_processes_with_env
 
 SCRIPT = Path(deploy.__file__)
-FLOWER_VERSION = tuple(map(int, version("flwr").split(".")[:2]))
 SEARCH_PATH = os.pathsep.join([os.environ["PATH"], "/usr/sbin"])
 HAS_PROGRAMS = all(shutil.which(program, path=SEARCH_PATH) for program in ("nginx", "openssl", "ssh-keygen"))
 IDS = {"mallory": 1, "ann": 2, "bob": 3}
@@ -57,7 +55,6 @@ def test_a_deployment_needs_a_new_folder(tmp_path: Path) -> None:
 @pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.skipif(not CAN_FIND_PROCESSES, reason="looks in /proc for what is left running")
-@pytest.mark.skipif(FLOWER_VERSION < (1, 41), reason="it uses the commands of flwr 1.41")
 @pytest.mark.skipif(not HAS_PROGRAMS, reason="needs nginx, openssl and ssh-keygen")
 def test_a_deployment_completes_names_the_attacker_and_cleans_up(tmp_path: Path) -> None:
     """With `--kill`, which does all that the script does without."""

@@ -1,12 +1,11 @@
-"""What Flower's own loop does in its later versions: it stops early, and gives up on a node that has left."""
+"""What Flower's own loop does: it stops early, and gives up on a node that has left."""
 
 import hashlib
 import json
-from inspect import signature
 
 import pytest
 from flwr.app import MetricRecord
-from flwr.serverapp.strategy import FedAvg, Strategy
+from flwr.serverapp.strategy import FedAvg
 
 from benchmarks.accuracy.clock_grid import ClockGrid
 from byzflow.errors import FederationError
@@ -15,8 +14,6 @@ from byzflow_flower.audit.round_audit import NO_REPLY
 from tests.flower.federation import make_grid, make_initial_model
 from tests.flower.timed_runs import TIMEOUT_S, USUAL_S, count_updates, make_clock_grid, run_on_clock
 from tests.flower.unreliable_grids import train_until_interrupted
-
-pytestmark = pytest.mark.skipif("should_stop" not in signature(Strategy.start).parameters, reason="an earlier Flower")
 
 
 def stop_after_three(number, result):

@@ -1,6 +1,5 @@
 """A server loop that pushes messages and polls for replies gets the run of `send_and_receive`."""
 
-import itertools
 from types import SimpleNamespace
 
 import numpy as np
@@ -8,6 +7,7 @@ import pytest
 from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import FedAvg, Strategy, strategy_utils
 
+from benchmarks.accuracy.sending_grid import SendingGrid
 from byzflow.errors import FederationError, SpecError
 from byzflow_flower import AttackedGrid, LocalGrid, Robust
 from byzflow_flower.digits.client_app import app
@@ -24,30 +24,9 @@ def clock(monkeypatch):
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     monkeypatch.setattr(local, "time", clock)
     monkeypatch.setattr(pushed_round, "monotonic", clock.monotonic)
-    monkeypatch.setattr(strategy_utils, "monotonic", clock.monotonic, raising=False)
+    monkeypatch.setattr(strategy_utils, "monotonic", clock.monotonic)
     monkeypatch.setattr(strategy_utils, "sleep", lambda seconds: setattr(clock, "now", clock.now + seconds))
     return clock
-
-
-class PollingGrid:
-    """Turns the calls of Flower before 1.43 into those of its later loop, which pushes, and pulls once a second."""
-
-    def __init__(self, grid, clock):
-        self.grid, self.clock = grid, clock
-
-    def __getattr__(self, name):
-        return getattr(self.grid, name)
-
-    def send_and_receive(self, messages, timeout):
-        pending = [*itertools.chain(*(self.grid.push_messages([message]) for message in messages))]
-        replies = []
-        deadline = self.clock.now + timeout
-        while pending and self.clock.now < deadline:
-            for answer in self.grid.pull_messages(reply_to_message_ids=pending):
-                pending.remove(answer.metadata.reply_to_message_id)
-                replies.append(answer)
-            self.clock.now += 1
-        return replies
 
 
 class DelayedGrid(LocalGrid):
@@ -70,6 +49,13 @@ class DelayedGrid(LocalGrid):
         return super().pull_messages(arrived)
 
 
+def send_at_once(grid):
+    """Return a grid on which Flower's loop gets the replies of this one's `send_and_receive`."""
+    sending = SendingGrid(grid.grid._apps)
+    sending.send_and_receive = grid.send_and_receive
+    return sending
+
+
 def assert_models_close(result, expected):
     for name, values in to_numpy(expected.arrays).items():
         np.testing.assert_allclose(to_numpy(result.arrays)[name], values, atol=1e-4)
@@ -78,9 +64,9 @@ def assert_models_close(result, expected):
 @pytest.mark.sweep(quick=0, ci=2)
 @pytest.mark.parametrize("attack", ["alie(z=1.5)", "gaussian", "rop", "covert_push", "model_replacement"])
 def test_an_attack_is_the_same(attack, clock):
-    expected = run_strategy(FedAvg(), AttackedGrid(make_grid(), attack, f=2))
+    expected = run_strategy(FedAvg(), send_at_once(AttackedGrid(make_grid(), attack, f=2)))
     for nodes in make_grid(), DelayedGrid(clock, {100: 0, 103: 2, 104: 4}):
-        assert_models_close(run_strategy(FedAvg(), PollingGrid(AttackedGrid(nodes, attack, f=2), clock)), expected)
+        assert_models_close(run_strategy(FedAvg(), AttackedGrid(nodes, attack, f=2)), expected)
 
 
 @pytest.mark.parametrize("attack", ["one_answer", "sign_flip(scale=4)"])
@@ -91,7 +77,7 @@ def test_the_demo_is_the_same(attack, clock, monkeypatch):
         return run_federation(nodes, settings).audit[0].weights
 
     expected, start = measure_aggregation_weights(), Strategy.start
-    monkeypatch.setattr(Strategy, "start", lambda self, grid, **more: start(self, PollingGrid(grid, clock), **more))
+    monkeypatch.setattr(Strategy, "start", lambda self, grid, **more: start(self, send_at_once(grid), **more))
     assert measure_aggregation_weights() == pytest.approx(expected)
     monkeypatch.setattr(Strategy, "start", lambda self, grid, **more: start(self, grid.grid, **more))
     with pytest.raises(FederationError, match="replaced no reply"):
@@ -102,7 +88,7 @@ def test_the_demo_is_the_same(attack, clock, monkeypatch):
 @pytest.mark.parametrize("late_attacker", [1, 25])
 def test_attackers_do_not_wait_for_a_straggler(make_strategy, late_attacker, clock):
     attacked = AttackedGrid(DelayedGrid(clock, {101: late_attacker, 106: 1e9}), "sign_flip", f=2)
-    result = make_strategy().start(PollingGrid(attacked, clock), make_initial_model(), timeout=100)
+    result = make_strategy().start(attacked, make_initial_model(), timeout=100)
     assert_models_close(result, run_strategy(make_strategy(), AttackedGrid(make_grid(6), "sign_flip", f=2)))
     assert len(attacked._pushed_rounds) == 1
 
@@ -117,13 +103,13 @@ def test_a_slow_client_is_missing_and_nobody_waits_for_it(slow_place, clock):
         return AttackedGrid(make_grid(hostile={slow_place: make_client(answer_late)}, **options), "sign_flip", f=2)
 
     usual, polled = Robust(FedAvg(), "auto", f=2), Robust(FedAvg(), "auto", f=2)
-    polled.start(PollingGrid(make_grid_with_slow_client(), clock), make_initial_model(), 1, timeout=100)
+    polled.start(make_grid_with_slow_client(), make_initial_model(), 1, timeout=100)
     assert clock.now < 110
-    usual.start(make_grid_with_slow_client(), make_initial_model(), 1, timeout=100)
+    usual.start(send_at_once(make_grid_with_slow_client()), make_initial_model(), 1, timeout=100)
     assert polled.audit == usual.audit
     assert [entry.node_id for entry in polled.audit[0].rejected] == [100 + slow_place]
-    expected = FedAvg().start(make_grid_with_slow_client(timeout=100), make_initial_model(), timeout=100)
-    assert_models_close(run_strategy(FedAvg(), PollingGrid(make_grid_with_slow_client(timeout=100), clock)), expected)
+    expected = FedAvg().start(send_at_once(make_grid_with_slow_client(timeout=100)), make_initial_model(), timeout=100)
+    assert_models_close(run_strategy(FedAvg(), make_grid_with_slow_client(timeout=100)), expected)
 
 
 def test_replies_can_be_pulled_singly_or_all_at_once():

@@ -31,8 +31,8 @@ def check_names(names: Any) -> dict[int, str]:
 def add_registered_names(names: dict[int, str], grid: Any) -> None:
     """Add the names from `flwr supernode register --name`. A node keeps its id if its name is unusable or taken."""
     try:
-        nodes = sorted((int(node.node_id), getattr(node, "name", "")) for node in grid.get_nodes())
-    except AttributeError, NotImplementedError:  # an older Flower, or a grid of the user
+        nodes = sorted((int(node.node_id), node.name) for node in grid.get_nodes())
+    except AttributeError, NotImplementedError:  # a grid of the user
         return
     listed = dict(nodes)
     owners = {name: node for node, name in names.items()}

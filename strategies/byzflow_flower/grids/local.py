@@ -185,7 +185,7 @@ class LocalGrid(Grid):
     def pull_messages(  # type: ignore[override]
         self, message_ids: Iterable[str] | None = None, *, reply_to_message_ids: Iterable[str] | None = None
     ) -> list[Message]:
-        """Return the replies to these messages, or to all. Each is returned once. Flower 1.43 uses the second name."""
+        """Return the replies to these messages, or to all. Each is returned once. Flower's grids take both names."""
         wanted = list_pulled_ids(message_ids, reply_to_message_ids)
         if wanted is None:
             wanted = list(self._replies)
