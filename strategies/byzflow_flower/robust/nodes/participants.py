@@ -100,7 +100,9 @@ class Participants(StoredPart):
     def record_connected(self, nodes: frozenset[int], excluded: Collection[int]) -> None:
         before = self.connected or self.saved
         self.joined = tuple(sorted(nodes - before)) if before else ()
-        self.departed = tuple(sorted(self.connected - nodes))
+        self.departed = tuple(sorted(before - nodes))
+        if not self.connected and len(self.joined) >= len(self.departed):  # a restart may give each site a new id
+            self.departed = ()
         self.connected = nodes
         self.excluded = frozenset(excluded)
         disconnected = self.members.begin_round(nodes, excluded)
