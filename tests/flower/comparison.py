@@ -102,15 +102,15 @@ def list_differences(alone: Any, wrapped: Any, path: str = "") -> list[str]:
     return [] if type(alone) is type(wrapped) and alone == wrapped else [path]
 
 
-def measure_attacker_influence(app: StrategyAndClients, rounds: int = 2) -> float:
+def measure_attacker_influence(app: StrategyAndClients, rounds: int = 2, **options: Any) -> float:
     """Return the most that one client with extreme values moves the model, as a share of the honest clients' range.
 
     That range is the diagonal of the box around the models that the strategy makes alone if all clients are the same
-    honest one. The aggregator is the default with f = 1.
+    honest one. The aggregator is the default with f = 1. `options` are further arguments of `Robust`.
     """
 
-    def train_flat_model(variant: StrategyAndClients, **options: Any) -> np.ndarray:
-        return np.concatenate([array.ravel() for array in run_app(variant, rounds, **options)[-1]["model"]])
+    def train_flat_model(variant: StrategyAndClients, **settings: Any) -> np.ndarray:
+        return np.concatenate([array.ravel() for array in run_app(variant, rounds, **settings)[-1]["model"]])
 
     def make_clients_identical(client: int) -> StrategyAndClients:
         return replace(
@@ -119,7 +119,7 @@ def measure_attacker_influence(app: StrategyAndClients, rounds: int = 2) -> floa
             evaluate=lambda arrays, config, _: app.evaluate(arrays, config, client),
         )
 
-    honest = train_flat_model(app, f=1)
+    honest = train_flat_model(app, f=1, **options)
     diagonal = np.linalg.norm(
         np.ptp([train_flat_model(make_clients_identical(client)) for client in range(CLIENTS)], axis=0)
     )
@@ -131,6 +131,7 @@ def measure_attacker_influence(app: StrategyAndClients, rounds: int = 2) -> floa
                 evaluate=_make_first_client_extreme(app.evaluate, *values),
             ),
             f=1,
+            **options,
         )
         for values in ((1e30, 1e30), (-1e6, 1e-30), (1e6, -1e12), (None, 1e12), (None, 0.0), (None, np.nan))
     ]

@@ -7,7 +7,7 @@ import pytest
 from flwr.app import MetricRecord, RecordDict
 
 from byzflow_flower.robust.replies.claims import protect_claims
-from byzflow_flower.robust.results.scores import Scores
+from byzflow_flower.robust.results.scores import Scores, ScoreTolerance
 from byzflow_flower.robust.waits.timeouts import TimeoutCounts
 
 
@@ -24,7 +24,7 @@ def test_a_metric_is_reported_if_most_clients_or_more_than_2f_send_it(reporters,
     contents = [
         RecordDict({"metrics": MetricRecord(own | {"n": 1})}) for own in make_claims([1.0] * reporters, clients)
     ]
-    assert bool(Scores([], "n", f, None, {}).compute_means(contents, "n")) == is_reported
+    assert bool(Scores([], "n", ScoreTolerance(f), None, {}).compute_means(contents, "n")) == is_reported
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from byzflow_flower.robust.replies.differences import ReplyReader
 from byzflow_flower.robust.replies.server_model import ServerModel, choose_array_f
 from byzflow_flower.robust.replies.validation import Reply, ReplyValidator
 from byzflow_flower.robust.results.handover import Handover, StepFailed
-from byzflow_flower.robust.results.scores import Scores
+from byzflow_flower.robust.results.scores import Scores, ScoreTolerance
 from byzflow_flower.robust.waits import stragglers
 from byzflow_flower.robust.wrapped.metric_functions import call_with_fallbacks
 from tests.flower.federation import (
@@ -145,7 +145,7 @@ def test_with_validation_the_buffers_tolerate_any_minority(spec, replies, f):
 def hand_over(values, f=2):
     messages = [make_message(node, config=MetricRecord({"value": value})) for node, value in enumerate(values)]
     replies = [Reply(message, "metrics", message.content["metrics"], 1) for message in messages]
-    return Handover(replies, Scores([], "examples", f, None, {}), f, is_protected=True)
+    return Handover(replies, Scores([], "examples", ScoreTolerance(f), None, {}), f, is_protected=True)
 
 
 @pytest.mark.parametrize(
@@ -236,7 +236,7 @@ def test_an_evaluation_of_fewer_than_2f_plus_one_clients_tolerates_their_largest
 def test_an_error_of_the_strategy_on_an_unknown_label_skips_the_step():
     messages = [make_message(node, config=ConfigRecord({"site": name})) for node, name in enumerate("abcde")]
     replies = [Reply(message, "metrics", message.content["metrics"], 1) for message in messages]
-    labelled = Handover(replies, Scores([], "examples", 2, None, {}), 2, is_protected=True)
+    labelled = Handover(replies, Scores([], "examples", ScoreTolerance(2), None, {}), 2, is_protected=True)
     with pytest.raises(StepFailed, match="unknown 'site'"):
         labelled.call_strategy(SimpleNamespace(aggregate_train=lambda *arguments: {}["a"]), 1, is_steering=False)
 

@@ -16,6 +16,7 @@ from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.robust.client_loss import ClientLoss
 from byzflow_flower.robust.strategy import Robust, get_server_loss
 from byzflow_flower.robust.wrapped.privacy import find_privacy_wrappers
+from byzflow_flower.robust.wrapped.wrapping import TRAIN_STEPS, find_custom_step
 
 VALIDATION_LOSS = "ValidationLoss(model, validation_loader, criterion)"
 IMPORT = re.compile(rb"^[ \t]*(?:from|import) +(\w+)", re.MULTILINE)
@@ -55,6 +56,11 @@ def write_advice(strategy: Any, loss: object, f: int | None, server_file: Path) 
     step = f"To protect the app, install byzflow at the server, and paste the last line {place}."
     if isinstance(robust, Robust):
         step = "The app already has a Robust. Give it the arguments of the last line, in place of aggregator and f."
+    elif own_step := find_custom_step(strategy, TRAIN_STEPS, averages=None):
+        step += (
+            f" {own_step} gets the robust mean in each reply. If it changes Flower's average or has a metric function, "
+            'and needs only that mean, add strategy_metrics="median".'
+        )
     better = f"That line is the column auto. The commented lines are {VALIDATED}, which needs {needs}."
     line = f"from byzflow_flower import {imported}; {name} = {wrapper}({arguments})"
     return step, better, "\n".join([*(f"# {text}" for text in validated), line])

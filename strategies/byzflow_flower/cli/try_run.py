@@ -35,7 +35,7 @@ from byzflow_flower.mods.who import is_training
 from byzflow_flower.robust.strategy import Robust, get_run, get_server_loss
 from byzflow_flower.robust.wrapped import privacy
 from byzflow_flower.robust.wrapped.start_call import StartCall
-from byzflow_flower.robust.wrapped.wrapping import find_innermost
+from byzflow_flower.robust.wrapped.wrapping import TRAIN_STEPS, find_custom_step, find_innermost
 
 PLAIN = "unprotected"  # the app without `Robust`, also where it has one
 START_CALL = re.compile(rb"\.start\(\s*[^\s)]")
@@ -97,6 +97,9 @@ class TrialRun:
         if self._aggregator != PLAIN:
             find_loss = partial(find_reported_loss, strategy, call, range(self._plan.f, self._plan.clients))
             options = self._choose_options(own, strategy, call.get_argument("evaluate_fn"), find_loss)
+            if find_custom_step(strategy, TRAIN_STEPS, averages=None):  # the advice tells of it
+                declared = get_run(own).wrapped.metrics if isinstance(own, Robust) else None
+                options["strategy_metrics"] = declared or ("own" if self._aggregator == "mean" else "median")
             strategy = _TrialRobust(strategy, **options)
         _install_round_callback(strategy, lambda number: self._report_round(number, call.get_argument("num_rounds")))
         self._aim_attack(strategy)

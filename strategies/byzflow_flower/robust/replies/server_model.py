@@ -126,6 +126,13 @@ class ServerModel(StoredPart):
                 arrays[name] = encode_array(array.numpy().astype(np.float64))
         return copy_arrays(arrays)
 
+    def add_next_buffers(self, model: ArrayRecord) -> ArrayRecord:
+        """Return the result of `apply_update` with this round's buffers and ties, for a step that may save it."""
+        arrays = dict(model.items())
+        for name in (self.buffers.keys() & arrays.keys()) - self.differences:
+            arrays[name] = encode_array(np.asarray(self.buffers[name], arrays[name].dtype))
+        return copy_arrays(self.ties.copy_to_tied_names(arrays))
+
     def with_client_arrays(self, reply: Arrays, model: ArrayRecord) -> ArrayRecord:
         """Return `model` with the client's own values for all arrays whose next values are not decided yet."""
         own = reply.keys() - self.buffers.keys()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from functools import partial
 from statistics import mode
@@ -13,9 +14,9 @@ from flwr.serverapp.exception import AggregationError
 
 from byzflow.errors import FederationError, format_error
 from byzflow_flower.arrays.records import select_records
-from byzflow_flower.robust.replies.claims import get_value_layout, protect_claims
+from byzflow_flower.robust.replies.claims import as_float, get_value_layout, protect_claims
 from byzflow_flower.robust.replies.validation import Reply
-from byzflow_flower.robust.results.scores import Scores
+from byzflow_flower.robust.results.scores import ROBUST_PREFIX, Scores
 from byzflow_flower.robust.wrapped.metric_functions import (
     MetricFunction,
     call_with_fallbacks,
@@ -45,8 +46,8 @@ class Handover:
         self._is_protected = is_protected
         record_names = [(reply.arrays_name, reply.metrics_name) for reply in replies]
         self._arrays_name, self._metrics_name = mode(record_names or [("arrays", "metrics")])
-        claims = [_flatten_values(reply.message.content, reply.metrics_name) for reply in replies]
-        self._protected = protect_claims(claims, f)
+        self._claims = [_flatten_values(reply.message.content, reply.metrics_name) for reply in replies]
+        self._protected = protect_claims(self._claims, f)
         self._replies = replies
         self._contents: list[RecordDict] = []  # which the strategy gets in place of theirs
         self.messages: list[Message] = []
@@ -98,7 +99,7 @@ class Handover:
         try:
             with patch_metric_functions(layers, name, partial(self._aggregate_metrics, is_steering)):
                 arrays, metrics = strategy.aggregate_train(server_round, list(self.messages))
-        except (LookupError, TypeError, AggregationError) as error:
+        except (LookupError, StopIteration, TypeError, AggregationError) as error:
             has_too_few_replies = self._f and len(self._replies) <= 2 * self._f
             may_lack_name = has_too_few_replies and not isinstance(error, TypeError)  # of a record or a metric
             may_lack_value = self._is_protected and (self._protected.withheld or self._protected.labels)
@@ -118,6 +119,26 @@ class Handover:
     def has_honest_disagreement(self) -> bool:
         """Whether a value is withheld although there are so many replies that malicious clients are not the cause."""
         return self._is_protected and bool(self._protected.withheld) and len(self._replies) > 3 * self._f
+
+    @property
+    def has_labels(self) -> bool:
+        """Whether each client has chosen a value that the strategy gets."""
+        return bool(self._protected.labels)
+
+    def find_reported_median(self, reported: Mapping[str, Any]) -> str:
+        """Return a metric of the step that is a median in which more than f clients differ, or a sum of those; or "".
+
+        The step has then computed it from the replies, and would get another value from the clients' own.
+        """
+        medians = []
+        for key, median in self._protected.values[0].items():
+            if isinstance(median, int | float) and sum(claims.get(key) != median for claims in self._claims) > self._f:
+                medians += [as_float(median), len(self._replies) * as_float(median)]
+        for name, value in reported.items():
+            is_own = value != self._plain_means.get(name) and not name.startswith(ROBUST_PREFIX)
+            if is_own and isinstance(value, int | float) and any(math.isclose(value, median) for median in medians):
+                return name
+        return ""
 
     def _explain_failure(self) -> str:
         if self._protected.withheld:

@@ -16,7 +16,7 @@ from flwr.serverapp.strategy import FedXgbBagging, FedXgbCyclic, Strategy
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.aggregation.round.receiver import Receiver
 from byzflow.common.text.name_lists import insert_names, join_names
-from byzflow.errors import ArgumentError, FederationError
+from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_flower.arrays.buffers import compute_mean_buffers, compute_median_buffers
 from byzflow_flower.arrays.sent_model import Arrays
@@ -24,14 +24,24 @@ from byzflow_flower.robust.nodes.participants import Participants
 from byzflow_flower.robust.replies.server_model import ServerModel, choose_array_f
 from byzflow_flower.robust.replies.validation import Reply
 from byzflow_flower.robust.results.handover import Handover, StepFailed, call_evaluation
-from byzflow_flower.robust.results.scores import Scores
+from byzflow_flower.robust.results.scores import Scores, ScoreTolerance
 from byzflow_flower.robust.step import RoundOptions, StepResult
 from byzflow_flower.robust.wrapped import wrapping
+from byzflow_flower.robust.wrapped.averages import Average, list_flower_steps, watch_averages
+from byzflow_flower.robust.wrapped.metric_functions import is_from_flower
 from byzflow_flower.robust.wrapped.privacy import ServerNoise, allow_zero_step, find_privacy_wrappers
 
 logger = getLogger("flwr")  # Flower's own
 FIXED_CLIPPING = "DifferentialPrivacyServerSideFixedClipping"
 PLAIN_CLASSES = ("FedAvg", "FaultTolerantFedAvg")  # their steps return the mean as it is
+NEEDS_MEAN = (
+    "It gets the same robust model in each reply, so sums, masks and a choice among clients cannot be protected. If it "
+    'needs only the mean, pass strategy_metrics="median" to Robust'
+)
+GETS_MEDIANS = (
+    'Pass strategy_metrics="median" to Robust to accept medians, or "own" for the metrics of each client, with which '
+    "one client can steer the step"
+)
 
 
 def check_strategy(strategy: Any) -> None:
@@ -84,7 +94,10 @@ class InnerStrategy:
         averages = (wrapping.AVERAGING_CLASSES | {FIXED_CLIPPING}) if noise else wrapping.AVERAGING_CLASSES
         # The name of a step that may do more than average, or "".
         self._own_train = wrapping.find_custom_step(strategy, wrapping.TRAIN_STEPS, averages)
-        self._is_train_overridden = bool(wrapping.find_custom_step(strategy, wrapping.TRAIN_STEPS, averages=None))
+        self._overridden = wrapping.find_custom_step(strategy, wrapping.TRAIN_STEPS, averages=None)
+        self._is_undeclared = bool(self._overridden) and not is_plain and metrics is None
+        bases = list_flower_steps(wrapping.list_nested_strategies(strategy))
+        self._weighs_clients = any(base.__name__ not in averages for base, _ in bases)
         self._own_loop = getattr(type(strategy), "start", Strategy.start) is not Strategy.start
         self.repeats = LogBackoff()
         # Whether `aggregate_train` gets each client's model, and not the robust one in all replies.
@@ -99,6 +112,16 @@ class InnerStrategy:
     def may_change_step(self) -> bool:
         """Whether the next model may differ from the one that was validated, as with FedAdam."""
         return bool(wrapping.find_custom_step(self.strategy, wrapping.TRAIN_STEPS, PLAIN_CLASSES))
+
+    def check_metric_function(self) -> None:
+        """Raise SpecError if the app's metric function of training would get medians that it has not accepted."""
+        if not self._is_undeclared:
+            return
+        for layer in wrapping.list_nested_strategies(self.strategy):
+            for name in "train_metrics_aggr_fn", "fit_metrics_aggregation_fn":
+                if callable(function := getattr(layer, name, None)) and not is_from_flower(function):
+                    problem = f"{name} would get each metric's median, as {self._overridden} may read its result"
+                    raise SpecError(f"{problem}. {GETS_MEDIANS}")
 
     def log_own_steps(self) -> None:
         """Log each part of the strategy that may not work as it does alone."""
@@ -132,19 +155,14 @@ class InnerStrategy:
 
     def _describe_own_train(self) -> str:
         """Return the notice that a custom step of training gets equal replies, or "" if none is due."""
-        if not self._own_train or self._gets_own_replies or self.metrics is not None:
+        is_affected = self._own_train if self.is_plain_mean else self._weighs_clients
+        if not is_affected or self._gets_own_replies or self.metrics is not None:
             return ""
-        text = (
-            f"{self._own_train} gets the same robust model and the median of each metric in all replies. That matters "
-            "if it treats clients differently, as by weighing or choosing them"
-        )
-        if self._is_train_overridden:
-            text += ", or if it or your metric function of training computes a metric from the replies"
-        if self.is_plain_mean:
-            return f'{text}. Pass strategy_metrics="own" to accept that'
+        choice = "own" if self.is_plain_mean else "median"
         return (
-            f'{text}. Pass strategy_metrics="median" to accept that, or "own" for the metrics of each client, without '
-            "protection"
+            f"{self._own_train} gets the same robust model and the median of each metric in all replies. That matters "
+            f'if it treats clients differently, as by weighing or choosing them. Pass strategy_metrics="{choice}" to '
+            "accept that"
         )
 
     def _describe_own_loop(self) -> str:
@@ -157,14 +175,15 @@ class InnerStrategy:
         )
 
     def finish_training(
-        self, result: StepResult, options: RoundOptions, receiver: Receiver, score_f: int
+        self, result: StepResult, options: RoundOptions, receiver: Receiver, tolerance: ScoreTolerance
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Let the strategy apply a round's update, and return the next model and the metrics.
 
         If the round has no update, or the step raises StepFailed, the result is `_get_unchanged_model()` and None. A
         model of None tells Flower to keep its present one.
 
-        Raises FederationError if the strategy needs a value that honest clients do not agree on in the first round.
+        Raises FederationError if the strategy needs a value that honest clients do not agree on in the first round,
+        and SpecError for a result that may need more than the mean.
         """
         if result.audit.kept_model:  # the reason why the aggregation failed, or ""
             return self._get_unchanged_model(), None
@@ -179,9 +198,11 @@ class InnerStrategy:
         self._model.buffers = self._compute_buffers(options.buffer_rule, result, array_f, examples)
         all_floats = bool(self._privacy_wrappers)
         model = self._model.apply_update(result.update, result.restore_common, all_floats)
+        if self._overridden and not self._privacy_wrappers:  # Flower's own steps would count buffers in their norms
+            model = self._model.add_next_buffers(model)
         is_protected = not self._gets_own_replies and (self.metrics != "own" or self.is_plain_mean)
-        is_steering = is_protected and self._is_train_overridden
-        scores = self._collect_scores("train", replies, score_f, options.examples_cap, is_steering)
+        is_steering = is_protected and bool(self._overridden)
+        scores = self._collect_scores("train", replies, tolerance, options.examples_cap, is_steering)
         handover = Handover(replies, scores, f, is_protected)
         if self._gets_own_replies:
             handover.set_models(self._model.with_client_arrays(reply.arrays, model) for reply in replies)
@@ -193,9 +214,16 @@ class InnerStrategy:
         # FedAdam subtracts Inf from Inf in a mask.
         invalid_numbers = np.errstate(invalid="ignore" if self._model.infinite else None)
         noise_source = nullcontext() if self._noise is None else self._noise.replace_generator()
+        watch = watch_averages(wrapping.list_nested_strategies(self.strategy)) if self._is_undeclared else nullcontext()
         try:
-            with invalid_numbers, allow_zero_step(self._privacy_wrappers), noise_source:
+            with invalid_numbers, allow_zero_step(self._privacy_wrappers), noise_source, watch as averages:
                 arrays, metrics = handover.call_strategy(self._make_view(), result.audit.server_round, is_steering)
+            if averages is not None and replies:
+                # To keep the model is no step. In the first round, it may also be a mask that no median passes.
+                if arrays is not None and (options.is_first or arrays != self._model.record):
+                    self._check_arrays(arrays, [call for call in averages if call.is_of(model)], handover, f)
+                if options.is_first:
+                    self._check_metrics(metrics, handover)
         except StepFailed as error:
             if options.is_first and handover.has_honest_disagreement:
                 raise FederationError(str(error)) from error.__cause__
@@ -207,18 +235,49 @@ class InnerStrategy:
         return self._model.finalize_model(arrays), metrics
 
     def finish_evaluation(
-        self, server_round: int, replies: Sequence[Reply], f: int, examples_cap: float | None
+        self, server_round: int, replies: Sequence[Reply], tolerance: ScoreTolerance, examples_cap: float | None
     ) -> MetricRecord | None:
         """Return the result of the strategy's `aggregate_evaluate`, with the trimmed estimates."""
-        scores = self._collect_scores("evaluate", replies, f, examples_cap)
+        scores = self._collect_scores("evaluate", replies, tolerance, examples_cap)
         return cast(MetricRecord | None, call_evaluation(self._make_view(), server_round, replies, scores))
 
+    def _check_arrays(self, arrays: ArrayRecord, averages: Sequence[Average], handover: Handover, f: int) -> None:
+        """Raise SpecError unless these arrays are Flower's average of all replies."""
+        if not averages:
+            raise SpecError(f"{self._overridden} returns arrays without Flower's average of its replies. {NEEDS_MEAN}")
+        starts = {name: self._model.sent.arrays[name] for name in self._model.differences}
+        counts = [len(average.models) for average in averages if average.equals(arrays, starts)]
+        if not counts:
+            raise SpecError(f"{self._overridden} returns other arrays than Flower's average. {NEEDS_MEAN}")
+        left_out = len(handover.messages) - max(counts)
+        problem = f"{self._overridden} leaves {left_out} of its replies out of the average. {NEEDS_MEAN}"
+        if 0 < left_out <= f and handover.has_labels:  # these clients may have caused it, and must not end the run
+            raise StepFailed(problem)
+        if left_out > 0:
+            raise SpecError(problem)
+
+    def _check_metrics(self, metrics: MetricRecord, handover: Handover) -> None:
+        """Raise SpecError if the step does the work of a metric function."""
+        reported = cast(Any, self.strategy).reported if wrapping.is_older_api(self.strategy) else metrics
+        if name := handover.find_reported_median(reported or {}):
+            raise SpecError(f"{self._overridden} reports {name!r:.40} from the medians in its replies. {GETS_MEDIANS}")
+
     def _collect_scores(
-        self, step: str, replies: Sequence[Reply], f: int, examples_cap: float | None, is_steering: bool = False
+        self,
+        step: str,
+        replies: Sequence[Reply],
+        tolerance: ScoreTolerance,
+        examples_cap: float | None,
+        is_steering: bool = False,
     ) -> Scores:
         """Return the scores of a step, also to the older API's adapter, and warn of values that are not finite."""
         sizes = {} if self._participants.sizes is None else self._participants.sizes.get_declared()
-        scores = Scores(replies, self.weighted_by_key, f, examples_cap, sizes)
+        scores = Scores(replies, self.weighted_by_key, tolerance, examples_cap, sizes)
+        needs = f'aggregate_{step}: "robust-NAME" needs the values of {tolerance.min_values} clients'
+        if scores.trimmed and not tolerance.is_reachable:
+            self._warn_once(("no twins", step), f"{needs}, and is omitted, because fewer are sampled: sample more")
+        elif scores.has_too_few:
+            self._warn_once(("few values", step), f"{needs}, and is NaN in each round with fewer")
         for name, nodes in scores.non_finite.items():
             names = join_names([f"node {node}" for node in nodes], MAX_NAMES)
             self._warn_once(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from flwr.app import MetricRecord, RecordDict
@@ -23,18 +23,36 @@ from byzflow_flower.robust.replies.validation import Reply
 ROBUST_PREFIX = "robust-"
 
 
-def choose_score_f(rule: Tolerance, round_f: int, nodes: Participants, asked: int) -> int:
-    """Return how many of the clients that a step asks may report false scores.
+class ScoreTolerance(NamedTuple):
+    """How many scores of a step may be false."""
 
-    Without a given f, a fifth of the members may, also with validation data: the largest minority would leave only the
-    median. An evaluation may ask more clients than the training, and then holds more of them.
+    f: int
+    """The values to trim at each end."""
+    min_values: int = 1
+    """With fewer, false ones could be half of them."""
+    is_reachable: bool = True
+    """Whether the step asks so many clients if all members are connected."""
+
+
+def choose_score_tolerance(
+    rule: Tolerance, round_f: int, nodes: Participants, asked: int, connected: int
+) -> ScoreTolerance:
+    """Return the tolerance for a step that asks so many of the connected clients.
+
+    Without a given f, a fifth of the members may lie, also with validation data: the largest minority would leave only
+    the median. An evaluation may ask more clients than the training, and then holds more of them.
     """
+    minority = (asked - 1) // 2
     is_given = isinstance(rule.f, int) or (rule.f is None and not rule.chooses_f and round_f > 0)
     if is_given:
-        return max(round_f, math.ceil(round_f * asked / (nodes.max_sampled or asked)))
-    connected = max(len(nodes.connected), asked)
+        f = max(round_f, min(math.ceil(round_f * asked / (nodes.max_sampled or asked)), minority))
+        return ScoreTolerance(min(f, minority), 2 * f + 1)
+    connected = max(connected, asked)
     malicious = rule.count_malicious(max(nodes.num_members, connected))  # those that left may all be honest
-    return compute_sample_f(connected, min(malicious, connected), asked, DEFAULT_NUM_ROUNDS)
+    f = compute_sample_f(connected, min(malicious, connected), asked, DEFAULT_NUM_ROUNDS)
+    # Chance may give a small sample more than its share. The scores need not withstand more of that than the model.
+    tolerated = min(f, max(round_f, rule.count_malicious(asked)))
+    return ScoreTolerance(min(f, minority), 2 * tolerated + 1)
 
 
 class Scores:
@@ -43,21 +61,30 @@ class Scores:
     Parameters
     ----------
     weighted_by : name of the metric with a client's number of examples.
-    f : clients whose scores and numbers of examples may be false.
+    tolerance : the clients whose scores and numbers of examples may be false.
     max_examples : the cap on each number of examples in the trimmed estimates, if there is one.
     sizes : declared numbers of examples by node, up to which f cuts no claim.
 
     Attributes
     ----------
     trimmed : the clipped mean of each metric, by its plain name.
+    twins : the same under their own names, with NaN where too few clients have a finite value.
+    has_too_few : whether too few clients have reported a metric at all.
     non_finite : for each metric, the nodes with a value that is not finite, which no mean includes.
     """
 
     def __init__(
-        self, replies: Sequence[Reply], weighted_by: str, f: int, max_examples: float | None, sizes: Mapping[int, float]
+        self,
+        replies: Sequence[Reply],
+        weighted_by: str,
+        tolerance: ScoreTolerance,
+        max_examples: float | None,
+        sizes: Mapping[int, float],
     ) -> None:
         self.weighted_by = weighted_by
-        self.f = f
+        self.f = f = tolerance.f
+        self.twins: dict[str, Any] = {}
+        self.has_too_few = False
         self.trimmed: dict[str, Any] = {}
         self.non_finite: dict[str, list[int]] = {}
         if not replies:
@@ -65,16 +92,17 @@ class Scores:
         claims = [read_scores(reply, weighted_by) for reply in replies]
         examples = [min(reply.examples, max_examples or math.inf) for reply in replies]
         weights = cap_counts(examples, f, [sizes.get(reply.node_id, 0.0) for reply in replies])
+        backed = {}
         for name, clients, numbers in self._list_common_metrics(claims):
             mean = compute_clipped_mean(numbers, weights[clients], f)
             self.trimmed[name] = _match_form(mean, claims[clients[0]][name])
+            is_backed = np.isfinite(numbers).sum(0) >= tolerance.min_values
+            backed[name] = _match_form(np.where(is_backed, mean, np.nan), claims[clients[0]][name])
+            self.has_too_few |= len(clients) < tolerance.min_values
             if rows := np.flatnonzero(np.isnan(numbers).any(1)).tolist():
                 self.non_finite[name] = [replies[clients[row]].node_id for row in rows]
-
-    @property
-    def twins(self) -> dict[str, Any]:
-        """The trimmed estimates under their own names."""
-        return {ROBUST_PREFIX + name: mean for name, mean in omit_identities(self.trimmed).items()}
+        if tolerance.is_reachable:
+            self.twins = {ROBUST_PREFIX + name: mean for name, mean in omit_identities(backed).items()}
 
     def add_twins(self, metrics: Any) -> Any:
         """Return a copy of a result with the twins. What is no mapping, such as None, stays as it is."""

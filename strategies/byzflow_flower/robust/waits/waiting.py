@@ -121,11 +121,15 @@ class Sampling:
 
     @classmethod
     def of_training(cls, strategy: Any) -> Self:
-        """Return the sampling of training, in the API of the innermost strategy."""
+        return cls.of_step(strategy, "train")
+
+    @classmethod
+    def of_step(cls, strategy: Any, step: str) -> Self:
+        """Return the sampling of "train" or "evaluate", in the API of the innermost strategy."""
         innermost = list_nested_strategies(strategy)[-1]
         if hasattr(innermost, "configure_fit") and not hasattr(innermost, "configure_train"):
-            return cls(strategy, "fit", "clients")
-        return cls(strategy, "train", "nodes")
+            return cls(strategy, "fit" if step == "train" else step, "clients")
+        return cls(strategy, step, "nodes")
 
     def advise_size(self, size: int, staying: int) -> str:
         """Return the change that gives samples of this size. Flower may hang if its minimum exceeds `staying` nodes."""

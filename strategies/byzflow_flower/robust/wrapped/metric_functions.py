@@ -15,7 +15,7 @@ logger = getLogger("flwr")  # Flower's own
 MetricFunction = Callable[..., Any]
 DATA_ERRORS = (
     *(AggregationError, InconsistentMessageReplies, ArithmeticError, AssertionError, AttributeError),
-    *(EOFError, LookupError, TypeError, ValueError),
+    *(EOFError, LookupError, NameError, StopIteration, TypeError, ValueError),
 )
 """The errors that a client's value can cause. An app may raise any other to stop its run."""
 

@@ -17,10 +17,11 @@ from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from byzflow_flower.arrays.records import select_records
 from byzflow_flower.internals import CHECK_REPLIES_STEP, UncheckedFedAvg
+from byzflow_flower.robust.wrapped.averages import AVERAGING_STEPS, record_average
 from byzflow_flower.robust.wrapped.metric_functions import is_from_flower
 from byzflow_flower.robust.wrapped.start_call import StartCall
 
-TRAIN_STEPS = ("aggregate_train", "aggregate_fit", CHECK_REPLIES_STEP)
+TRAIN_STEPS = (*AVERAGING_STEPS, CHECK_REPLIES_STEP)
 AVERAGING_CLASSES = frozenset({
     "FedAvg", "FedAvgM", "FedProx", "FedOpt", "FedAdam", "FedYogi", "FedAdagrad", "FaultTolerantFedAvg",
     "DifferentialPrivacyClientSideFixedClipping",
@@ -160,6 +161,7 @@ class _FinishingStep:
     __slots__ = ("_finish_model",)  # apart from the strategy's own state
     _finish_model: Callable[[ArrayRecord], ArrayRecord]
 
+    @record_average
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
