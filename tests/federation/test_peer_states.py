@@ -67,6 +67,25 @@ def test_resumed_peers_end_with_the_verdict_of_an_unbroken_run(options, tmp_path
     assert summarize(tmp_path / "0.jsonl") == summarize(unbroken[0])
 
 
+@pytest.mark.parametrize(
+    ("saved", "agreed"), [((3, 3, 4, 4, 4), 4), ((4, 4, 3, 3, 3), 4), ((3, 3, 3, 4, 1000), 3), ((0, 4, 4, 4, 4), 4)]
+)
+def test_peers_continue_from_the_latest_round_that_more_than_f_claim(saved, agreed):
+    def run_site(addresses, index):
+        model = nn.Linear(20, 5, bias=False)
+        peer = GossipPeer(model, addresses, index, timeout=WAIT_S)
+        peer._finished_mixes = saved[index]
+        peer.load_state_dict(peer.state_dict())
+        with peer:
+            first = peer.round
+            for round in range(first, 5):
+                train(model, 0, round)
+                peer.mix()
+        return first, peer.round, "cut short" in str(make_verdict(peer))
+
+    assert run_sites(run_site, PEERS) == [(agreed, 5, False)] * PEERS
+
+
 def test_a_resumed_suspect_knows_its_accusers_before_the_first_mix():
     _, states = run_peers(STOP)
     has_counted = threading.Barrier(PEERS)

@@ -7,6 +7,7 @@ from flwr.app import Error, Message
 from flwr.serverapp.strategy import FedAvg
 
 from benchmarks.accuracy.sending_grid import SendingGrid
+from byzflow import make_verdict
 from byzflow.errors import FederationError
 from byzflow_flower import LocalGrid, Robust
 from byzflow_flower.robust.nodes.participants import Participants
@@ -135,3 +136,13 @@ def test_the_old_ids_of_attackers_shield_no_new_ones_in_a_sample():
         run_strategy(strategy, LocalGrid(dict.fromkeys(attackers, app) | dict.fromkeys([5, 6, 7], make_client())), 1)
         assert [strategy.audit[-1].weights[node] for node in attackers] == [0, 0]
         assert strategy.audit[-1].basis["is_outvoted"]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("later", "departed"), [((1, 2, 3, 4), (5,)), ((1, 2, 3, 4, 6), ()), (range(11, 16), ())])
+def test_a_site_that_stays_away_after_a_restart_has_left_unless_a_new_id_replaces_it(later, departed, tmp_path):
+    for rounds, nodes in enumerate([range(1, 6), later], 1):
+        strategy = Robust(FedAvg(fraction_evaluate=0.0), checkpoint=tmp_path)
+        run_strategy(strategy, LocalGrid(dict.fromkeys(nodes, make_client())), rounds)
+    assert strategy.audit[-1].departed == departed
+    assert ("node 5: it left before round 2" in str(make_verdict(strategy))) == bool(departed)

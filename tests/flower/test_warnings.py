@@ -39,19 +39,16 @@ def make_delegating_subclass(base):
 
 
 @pytest.mark.parametrize("kind", [FedAvg, make_delegating_subclass(FedAvg), make_delegating_subclass(FedAdam)])
-def test_only_an_overridden_step_of_training_gets_a_warning_also_with_a_large_site(kind, caplog):
+def test_a_step_that_passes_the_average_on_gets_no_warning_also_with_a_large_site(kind, caplog):
     large = make_client_with_metrics({"num-examples": 5000, "accuracy": 0.9})
     run_strategy(Robust(kind(), "auto", f=2), make_grid(hostile={0: large}), rounds=2)
-    steps = [warning.split()[0] for warning in list_warnings(caplog)]
-    assert steps == ([] if kind is FedAvg else ["DelegatingStrategy.aggregate_train"])
+    assert list_warnings(caplog) == []
 
 
-@pytest.mark.parametrize(
-    ("choice", "steps"), [(None, ["MetricReadingFedAvg.aggregate_train"]), ("own", []), ("median", [])]
-)
-def test_a_step_that_reads_replies_is_warned_of_once_unless_the_app_has_chosen(choice, steps, caplog):
+@pytest.mark.parametrize("choice", [None, "own", "median"])
+def test_a_step_that_only_reads_replies_gets_no_warning(choice, caplog):
     run_strategy(Robust(MetricReadingFedAvg(), "auto", f=2, strategy_metrics=choice), make_grid(), rounds=2)
-    assert [warning.split()[0] for warning in list_warnings(caplog)] == steps
+    assert list_warnings(caplog) == []
 
 
 def test_a_base_that_weighs_clients_is_warned_of_before_training(caplog):
