@@ -134,7 +134,9 @@ def test_the_tensors_of_a_strategy_resume_on_its_device(tmp_path):
 
     def train_with_smoothing(device, rounds, **options):
         return flower.to_numpy(
-            flower.run_strategy(Robust(SmoothingFedAvg(device), f=1, **options), flower.make_grid(), rounds).arrays
+            flower.run_strategy(
+                Robust(SmoothingFedAvg(device), f=1, strategy_metrics="median", **options), flower.make_grid(), rounds
+            ).arrays
         )
 
     train_with_smoothing(GPU, 1, checkpoint=tmp_path)

@@ -59,15 +59,15 @@ def test_the_summary_does_not_say_that_examples_weigh_the_updates(caplog):
     assert "Weighted by" not in caplog.text
 
 
-def test_an_older_subclass_is_warned_of_once(caplog):
+def test_an_older_subclass_that_saves_gets_no_warning(caplog):
     class Saving(older.FedAvg):
         def aggregate_fit(self, server_round, results, failures):
             assert {type(result) for _, result in results} == {FitRes}
             self.latest = super().aggregate_fit(server_round, results, failures)
             return self.latest
 
-    run_fit_rounds(legacy.Robust(Saving(fit_metrics_aggregation_fn=lambda _: {})), 2)
-    assert sum("Saving.aggregate_fit" in line for line in list_warnings(caplog)) == 1
+    run_fit_rounds(legacy.Robust(Saving()), 2)
+    assert not any("Saving.aggregate_fit" in line for line in list_warnings(caplog))
 
 
 @pytest.mark.parametrize("has_own_sample", [False, True])
@@ -163,7 +163,7 @@ def test_the_final_loss_gets_the_sent_arrays_and_ends_no_run(prefix):
         _, bias = model.to_numpy_ndarrays()
         return np.square(bias + 1).mean()
 
-    strategy = Robust(Extending(fraction_evaluate=0.0), server_loss=compute_loss)
+    strategy = Robust(Extending(fraction_evaluate=0.0), server_loss=compute_loss, strategy_metrics="median")
     assert "body" in run_strategy(strategy, make_grid(3), 1).arrays
     assert ("next_loss" in strategy.audit[-1].basis) == (not prefix)
 

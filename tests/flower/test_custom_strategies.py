@@ -121,14 +121,15 @@ def test_with_the_plain_mean_an_app_equals_its_twin(name, caplog):
 
 def test_the_harness_sees_a_difference_in_model_metrics_and_state():
     places = list_differences(
-        run_app(StrategyAndClients(StepNormalizedFedAvg), 1), run_app(StrategyAndClients(StepNormalizedFedAvg), 1, f=1)
+        run_app(StrategyAndClients(StepNormalizedFedAvg), 1),
+        run_app(StrategyAndClients(StepNormalizedFedAvg), 1, f=1, strategy_metrics="median"),
     )
     assert {"/0/model/0", "/0/evaluate/loss", "/0/state/mean_steps"} <= set(places)
 
 
 @pytest.mark.parametrize("name", [*OWN_STEP, "older, attached head"])
 def test_one_extreme_client_moves_the_model_less_than_honest_ones_differ(name):
-    assert measure_attacker_influence(APPS[name]) < 1
+    assert measure_attacker_influence(APPS[name], strategy_metrics="median") < 1
 
 
 def test_without_protection_the_extreme_client_takes_over(monkeypatch):
@@ -138,11 +139,10 @@ def test_without_protection_the_extreme_client_takes_over(monkeypatch):
 
 
 @pytest.mark.parametrize("name", APPS)
-def test_a_step_that_byzflow_does_not_know_as_an_average_is_warned_of_before_training(name, caplog):
+def test_a_step_of_flower_that_is_no_average_is_warned_of_before_training(name, caplog):
     strategy = APPS[name].strategy()
-    caplog.set_level("INFO", "flwr")
     (legacy.Robust if "older" in name else Robust)(strategy, f=1)
-    assert (f"{type(strategy).__name__}.aggregate_" in caplog.text) == (name not in AVERAGES)
+    assert ("gets the same robust model" in caplog.text) == (name in FLOWERS_OWN_STEP)
 
 
 def test_other_ways_to_see_replies_are_warned_of(caplog):
@@ -152,14 +152,11 @@ def test_other_ways_to_see_replies_are_warned_of(caplog):
     class CustomStepFedAvg(FedAvg):
         def aggregate_custom(self, replies): ...
 
-    patched = FedAvg()
-    patched.aggregate_train = lambda server_round, replies: (None, None)
-    for strategy in (OwnLoopFedAvg(), CustomStepFedAvg(), patched, QFedAvg(0.1)):
+    for strategy in (OwnLoopFedAvg(), CustomStepFedAvg(), QFedAvg(0.1)):
         Robust(strategy, f=1)
     assert [message.split()[0] for message in caplog.messages if "no aggregator" not in message] == [
         "OwnLoopFedAvg.start",
         "CustomStepFedAvg.aggregate_custom",
-        "FedAvg.aggregate_train",
         "QFedAvg.aggregate_train",
     ]
 

@@ -54,7 +54,8 @@ def test_they_are_protected_as_weights_are(aggregator: str, scale: float, factor
     compute_step = make_client_step(first)
     baseline = Robust(FedAvg(fraction_evaluate=0.0), aggregator, f=F)
     weights = train_model(baseline, lambda node, sent: {"w": sent["w"] + compute_step(node, sent["w"])}, {"w": first})
-    strategy = Robust(DifferenceAddingFedAvg(factor), aggregator, f=F, differences="*")
+    declared = None if factor == 1 else "median"  # `differences` declares only that the step adds the average
+    strategy = Robust(DifferenceAddingFedAvg(factor), aggregator, f=F, differences="*", strategy_metrics=declared)
     result = train_model(strategy, lambda node, sent: {"w": compute_step(node, sent["w"]) / factor}, {"w": first})
     assert (
         measure_remaining_distance(result["w"], first)
@@ -67,7 +68,7 @@ def test_they_are_protected_as_weights_are(aggregator: str, scale: float, factor
 def test_undeclared_differences_are_refused_once_they_show(scale: float, factor: float, rounds: int) -> None:
     first = scale * INITIAL_WEIGHTS
     compute_step = make_client_step(first, factor=1)
-    strategy = Robust(DifferenceAddingFedAvg(factor))
+    strategy = Robust(DifferenceAddingFedAvg(factor), strategy_metrics="median")
     with pytest.raises(FederationError, match=r'7 of 7 .*differences="\*".*differences=\(\)'):
         train_model(strategy, lambda node, sent: {"w": compute_step(node, sent["w"]) / factor}, {"w": first})
     assert len(strategy.audit) < rounds

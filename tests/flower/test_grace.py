@@ -110,11 +110,11 @@ def test_a_site_that_was_late_once_soon_counts_again(seconds):
 
 
 @pytest.mark.medium
-def test_a_restarted_node_is_asked_again_after_a_timeout():
+def test_a_restarted_node_is_asked_again_after_three_lengths_of_its_step():
     strategy = Robust(FedAvg(), grace=GRACE_S)
     grid = make_clock_grid({10: lose_until(50)})
     run_on_clock(strategy, grid, 7)
-    assert [time for time, node, _ in grid.sent if node == 10][1] >= TIMEOUT_S
+    assert 3 * (USUAL_S["train"] + GRACE_S) <= [time for time, node, _ in grid.sent if node == 10][1] < TIMEOUT_S
     assert count_updates(strategy)[-1] == 5
 
 

@@ -81,7 +81,7 @@ def test_the_difference_of_a_mask_changes_nothing(subtracts):
     def train(arrays):
         return fill(0)(arrays) | {"weight": np.full(3, 0.25), "mask": [0, np.nan if subtracts else 0]}
 
-    end = run(Robust(Subtracting(fraction_evaluate=0.0), differences="*"), [train] * 3)
+    end = run(Robust(Subtracting(fraction_evaluate=0.0), differences="*", strategy_metrics="median"), [train] * 3)
     assert np.array_equal(end["mask"], MASK)
     assert end["weight"] == pytest.approx(0.5)
 

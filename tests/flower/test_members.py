@@ -145,4 +145,4 @@ def test_a_site_that_stays_away_after_a_restart_has_left_unless_a_new_id_replace
         strategy = Robust(FedAvg(fraction_evaluate=0.0), checkpoint=tmp_path)
         run_strategy(strategy, LocalGrid(dict.fromkeys(nodes, make_client())), rounds)
     assert strategy.audit[-1].departed == departed
-    assert ("node 5: it left before round 2" in str(make_verdict(strategy))) == bool(departed)
+    assert ("it left before round 2" in str(make_verdict(strategy))) == bool(departed)

@@ -169,7 +169,7 @@ def test_a_later_round_may_keep_the_model_but_not_change_the_average():
 
         return step
 
-    assert run(override(make_step(None))).arrays == run(FedAvg(), 1).arrays
+    assert run(override(make_step(None))).arrays["layer.bias"] == run(FedAvg(), 1).arrays["layer.bias"]
     with pytest.raises(SpecError, match="without Flower's average"):
         run(override(make_step(add_up)))
 

@@ -163,5 +163,5 @@ def test_arrays_that_a_strategy_adds_are_kept() -> None:
             arrays.update(to_record({"more": np.ones(2, np.float32)}))
             return arrays, metrics or MetricRecord()
 
-    strategy: Strategy = Robust(ExtraArrayFedAvg(), "median", f=2, trained=("layer.*",))
+    strategy: Strategy = Robust(ExtraArrayFedAvg(), "median", f=2, trained=("layer.*",), strategy_metrics="median")
     assert "more" in run_strategy(strategy, make_grid(hostile=ADAPTER_CLIENTS), 1, make_initial_model(**BASE)).arrays

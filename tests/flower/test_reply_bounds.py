@@ -224,13 +224,13 @@ def test_the_distances_of_a_large_model_are_estimated_from_spans_of_all_arrays(m
     assert distances.tolist() == pytest.approx([20, 60])
 
 
-@pytest.mark.parametrize(("asked", "expected"), [(3, 1), (4, 2.5), (5, 4), (7, 69 / 7)])
-def test_an_evaluation_of_fewer_than_2f_plus_one_clients_tolerates_their_largest_minority(asked, expected):
+@pytest.mark.parametrize(("asked", "expected"), [(3, None), (4, None), (5, 4), (7, 69 / 7)])
+def test_an_evaluation_of_fewer_than_2f_plus_one_clients_has_no_twin(asked, expected):
     strategy = Robust(FedAvg(), "median", f=2)
     sites = {place: make_client_with_metrics({"num-examples": 1, "score": place**2}) for place in range(asked)}
     grid = make_grid(asked, sites)
     replies = grid.send_and_receive(strategy.configure_evaluate(1, to_record(ARRAYS), ConfigRecord(), grid))
-    assert strategy.aggregate_evaluate(1, replies)["robust-score"] == pytest.approx(expected)
+    assert strategy.aggregate_evaluate(1, replies).get("robust-score") == pytest.approx(expected)
 
 
 def test_an_error_of_the_strategy_on_an_unknown_label_skips_the_step():

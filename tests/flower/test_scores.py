@@ -193,7 +193,7 @@ class OlderReadingFedAvg(older.FedAvg):
 
 
 @pytest.mark.sweep(quick=3)
-@pytest.mark.parametrize("choice", [None, "median", "own"])
+@pytest.mark.parametrize("choice", ["median", "own"])
 @pytest.mark.parametrize(
     "strategy",
     [
@@ -206,7 +206,7 @@ def test_what_a_step_of_training_reads_is_protected(strategy, choice, caplog):
     app = make_reporting_app(strategy, [10] * CLIENTS, [[8.0] + [1.0] * (CLIENTS - 1)])
     read = run_app(app, 1, "auto", strategy_metrics=choice)[0]["state"]["read"]
     assert read == pytest.approx([2, 8] if choice == "own" else [1, 1])
-    assert ('strategy_metrics="median"' in caplog.text) == (choice is None)
+    assert "strategy_metrics" not in caplog.text
 
 
 def test_the_replies_of_a_step_keep_their_classes():

@@ -51,7 +51,8 @@ def choose_score_tolerance(
     malicious = rule.count_malicious(max(nodes.num_members, connected))  # those that left may all be honest
     f = compute_sample_f(connected, min(malicious, connected), asked, DEFAULT_NUM_ROUNDS)
     # Chance may give a small sample more than its share. The scores need not withstand more of that than the model.
-    tolerated = min(f, max(round_f, rule.count_malicious(asked)))
+    model_f = rule.count_malicious(nodes.max_sampled) if rule.tolerates_minority else round_f
+    tolerated = min(f, max(model_f, rule.count_malicious(asked)))
     return ScoreTolerance(min(f, minority), 2 * tolerated + 1)
 
 

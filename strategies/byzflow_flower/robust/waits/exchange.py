@@ -72,7 +72,7 @@ def wait_for_replies(
             return wait.replies
         pause = POLL_SECONDS if step.has_grace else max(POLL_SHARE * wait.seconds, MIN_POLL_S)
         pause = max(pause, stragglers.downloads.calls / MAX_PULLS_PER_S)
-        time.sleep(min(pause, MAX_POLL_S, wait.end - wait.seconds))
+        time.sleep(min(pause, MAX_POLL_S, max(wait.end - wait.seconds, MIN_POLL_S)))
         wait.seconds = time.monotonic() - started
 
 
