@@ -264,14 +264,13 @@ def test_honest_settings_that_differ_get_no_warning(caplog):
     assert (result.train_metrics_clientapp[1]["epsilon"], list_warnings(caplog)) == (6, [])
 
 
-def test_accepting_the_notice_on_a_step_of_training_does_not_change_the_evaluation(caplog):
-    before, after = MetricReadingFedAvg(), MetricReadingFedAvg()
+def test_the_answer_to_a_refused_metric_function_does_not_change_the_evaluation(caplog):
+    before, after = MetricReadingFedAvg(), MetricReadingFedAvg(train_metrics_aggr_fn=lambda *_: MetricRecord())
     run_strategy(Robust(before, RULE, f=2), make_grid(), 1)
-    run_strategy(
-        Robust(after, RULE, f=2, **parse_keyword_arguments(pop_logged_advice(caplog, r"Pass (\S+) to accept"))),
-        make_grid(),
-        1,
-    )
+    with pytest.raises(SpecError) as refusal:
+        run_strategy(Robust(after, RULE, f=2), make_grid(), 1)
+    answer = parse_keyword_arguments(re.search(r"Pass (\S+) to Robust", str(refusal.value))[1])
+    run_strategy(Robust(after, RULE, f=2, **answer), make_grid(), 1)
     assert (after.losses, after.accuracies, list_warnings(caplog)) == (before.losses, before.accuracies, [])
 
 
@@ -287,7 +286,7 @@ def test_each_answer_to_refused_differences_gives_its_buffers(answer, variance):
         return {"a.weight": change(node, sent["a.weight"]), "norm.running_var": np.full(3, node, np.float32)}
 
     def train(**options):
-        strategy = Robust(differences.DifferenceAddingFedAvg(), RULE, f=2, **options)
+        strategy = Robust(differences.DifferenceAddingFedAvg(), RULE, f=2, strategy_metrics="median", **options)
         return differences.train_model(strategy, compute_differences, model, 2)
 
     with pytest.raises(FederationError, match="7 of 7 replies") as refusal:

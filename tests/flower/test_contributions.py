@@ -120,7 +120,7 @@ class KeepsItsModel(FedAvg):
 @pytest.mark.parametrize("kind", [FedAvg, FedAvgM, FedAdam, KeepsItsModel])
 def test_a_new_folder_resumes_with_the_cleaned_model_and_without_the_site(kind, keeps, tmp_path, caplog):
     source, target = tmp_path / "run", tmp_path / "cleaned"
-    options = {"keep_checkpoints": keeps, "node_names": {102: "Leeds"}}
+    options = {"keep_checkpoints": keeps, "node_names": {102: "Leeds"}, "strategy_metrics": "median"}
     robust, model = train(3, strategy=kind(fraction_evaluate=0.0), checkpoint=source, exclude_nodes=[106], **options)
     files = {file: file.read_bytes() for file in source.rglob("*") if file.is_file()}
     arguments = remove_from_checkpoint(source, ["Leeds"], target)
@@ -146,7 +146,7 @@ def test_a_new_folder_resumes_with_the_cleaned_model_and_without_the_site(kind, 
         torch.testing.assert_close(last, cleaned)
 
     remove_from_checkpoint(source, [102], tmp_path / "forgetful")
-    train(4, strategy=kind(fraction_evaluate=0.0), checkpoint=tmp_path / "forgetful", exclude_nodes=[106])
+    train(4, strategy=kind(fraction_evaluate=0.0), checkpoint=tmp_path / "forgetful", exclude_nodes=[106], **options)
     assert "exclude_nodes=[106, 102]" in caplog.text
 
 

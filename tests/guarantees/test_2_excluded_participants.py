@@ -14,7 +14,8 @@ def test_its_data_change_nothing(setup):
     assert healthy.models[-1]["w"].any()
     for trace in faulty:
         names = [name for name in healthy.metrics if not name.startswith("test/")]
-        assert [name for name in names if trace.metrics[name] != healthy.metrics[name]] == []
+        for name in names:  # a trimmed estimate is NaN in a round with too few values
+            np.testing.assert_equal(trace.metrics[name], healthy.metrics[name], err_msg=name)
         for name in healthy.models[0]:
             if setup.entry == "RobustDDP" and name in STATISTICS:  # it still counts in the limits on the other ranks
                 steps = slice(3 if setup.participation == "dropouts" else None)  # then a second rank fails, with f=1
