@@ -19,7 +19,6 @@ from tests.flower.federation import make_reply, run_strategy, to_numpy, to_recor
 PRIVATE_AGGREGATOR = "clipping(c=1.0) | mean"
 DP_CLIENTS = 20
 FIXED_CLIPPING_SIDES = ("ServerSideFixed", "ClientSideFixed")
-needs_accountant = pytest.mark.skipif(not hasattr(flwr.serverapp, "PrivacyConfig"), reason="this Flower has none")
 
 
 def wrap_with_dp_clipping(side, inner, n=DP_CLIENTS, noise=4.0, api=newer, **options):

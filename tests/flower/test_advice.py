@@ -48,7 +48,6 @@ from tests.flower.logs import list_warnings
 from tests.flower.private_strategies import (
     PRIVATE_AGGREGATOR,
     make_dp_strategy_with_accountant,
-    needs_accountant,
     wrap_with_dp_clipping,
 )
 from tests.flower.unreliable_grids import make_deployment_grid
@@ -175,7 +174,6 @@ def test_an_excluded_site_with_a_new_id_is_not_reported_as_excluded(copied_run_f
 
 
 @pytest.mark.medium
-@needs_accountant
 @pytest.mark.parametrize("has_count", [True, False])
 def test_file_times_do_not_decide_which_folder_has_spent_more_privacy(has_count, tmp_path):
     def train_privately(name):

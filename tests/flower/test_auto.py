@@ -19,7 +19,6 @@ from tests.flower.private_strategies import (
     WORST_CASE_REPLIES,
     ZERO_MODEL,
     make_dp_strategy_with_accountant,
-    needs_accountant,
     run_round_with_fixed_noise,
 )
 from tests.flower.unreliable_grids import train_until_interrupted
@@ -76,7 +75,6 @@ def test_a_saved_state_binds_no_rule(tmp_path: Path, monkeypatch: pytest.MonkeyP
         assert strategy.operator.name == expected
 
 
-@needs_accountant
 def test_with_noise_at_the_server_it_is_the_chain_that_keeps_epsilon() -> None:
     np.testing.assert_equal(
         run_round_with_fixed_noise(Robust(make_dp_strategy_with_accountant(), "auto"), WORST_CASE_REPLIES, ZERO_MODEL),

@@ -18,7 +18,6 @@ from tests.flower.private_strategies import (
     FIXED_CLIPPING_SIDES,
     ZERO_MODEL,
     make_dp_strategy_with_accountant,
-    needs_accountant,
     run_round_with_fixed_noise,
     wrap_with_dp_clipping,
 )
@@ -79,7 +78,7 @@ def make_deep_copies(original):
     return make_copies(original)[:2]
 
 
-@pytest.mark.parametrize("has_accountant", [False, pytest.param(True, marks=needs_accountant)])
+@pytest.mark.parametrize("has_accountant", [False, True])
 def test_copies_of_a_private_round_add_different_noise(has_accountant):
     wrapper = wrap_with_dp_clipping("ServerSideFixed", FedAvg(), n=5)
     strategy = Robust(make_dp_strategy_with_accountant(n=5) if has_accountant else wrapper)
@@ -93,7 +92,6 @@ def test_copies_of_a_private_round_add_different_noise(has_accountant):
     assert len(models) == 3
 
 
-@needs_accountant
 @pytest.mark.parametrize("side", FIXED_CLIPPING_SIDES)
 def test_a_copy_keeps_the_spent_epsilon(side):
     strategy = Robust(make_dp_strategy_with_accountant(side, n=5, max_epsilon=2.0))

@@ -27,7 +27,7 @@ from tests.flower.differences import (
     train_model,
 )
 from tests.flower.older_api import StubClientProxy
-from tests.flower.private_strategies import make_dp_strategy_with_accountant, needs_accountant
+from tests.flower.private_strategies import make_dp_strategy_with_accountant
 from tests.tiers import weekly_case
 
 pytestmark = pytest.mark.medium
@@ -217,7 +217,6 @@ def test_a_wrong_option_ends_the_run_before_any_training() -> None:
         Robust(DifferenceAddingFedAvg(), f=F, differences=True)
 
 
-@needs_accountant
 def test_noise_at_the_server_needs_weights() -> None:
     with pytest.raises(SpecError, match="does not hold with differences"):
         Robust(make_dp_strategy_with_accountant(), "auto", differences="*")

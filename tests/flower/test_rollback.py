@@ -35,7 +35,7 @@ from tests.flower.federation import (
     run_strategy,
     to_numpy,
 )
-from tests.flower.private_strategies import PRIVATE_AGGREGATOR, make_dp_strategy_with_accountant, needs_accountant
+from tests.flower.private_strategies import PRIVATE_AGGREGATOR, make_dp_strategy_with_accountant
 
 RULE = "momentum | trimmed_mean"
 
@@ -258,7 +258,6 @@ def test_a_new_run_in_the_folder_does_not_mix_with_kept_rounds(checkpoint_folder
 
 
 @pytest.mark.medium
-@needs_accountant
 def test_spent_privacy_never_goes_back(tmp_path):
     def train_and_count_releases(name, rounds, **options):
         strategy = Robust(

@@ -37,7 +37,6 @@ from tests.flower.private_strategies import (
     WORST_CASE_REPLIES,
     ZERO_MODEL,
     make_dp_strategy_with_accountant,
-    needs_accountant,
     run_round_with_fixed_noise,
     wrap_with_dp_clipping,
 )
@@ -53,7 +52,6 @@ def measure_l2_distance(first, second):
 
 
 @pytest.mark.medium
-@needs_accountant
 @pytest.mark.parametrize("side", FIXED_CLIPPING_SIDES)
 def test_on_the_hard_input_one_client_moves_the_model_by_its_share(side, caplog):
     with caplog.at_level("INFO", "flwr"):
@@ -77,7 +75,6 @@ def test_on_the_hard_input_one_client_moves_the_model_by_its_share(side, caplog)
 
 
 @pytest.mark.medium
-@needs_accountant
 @pytest.mark.parametrize("side", FIXED_CLIPPING_SIDES)
 def test_the_noise_has_the_counted_size_and_no_seed_repeats_it(side):
     app, noises = (
@@ -132,7 +129,6 @@ NON_PRIVATE_OPTIONS = [
 ]
 
 
-@needs_accountant
 @pytest.mark.parametrize("options", NON_PRIVATE_OPTIONS, ids=str)
 def test_an_accountant_with_another_aggregator_is_refused(options):
     class OuterStrategy(FedAvg):
@@ -149,7 +145,6 @@ def test_an_accountant_with_another_aggregator_is_refused(options):
             Robust(strategy, **options)
 
 
-@needs_accountant
 def test_a_clipping_norm_that_changes_later_is_refused():
     robust = Robust(make_dp_strategy_with_accountant(), PRIVATE_AGGREGATOR)
     robust.clipping_norm = 0.1
@@ -251,14 +246,12 @@ def test_a_wrapper_without_noise_promises_nothing(caplog):
     assert NO_GUARANTEE not in caplog.text
 
 
-@needs_accountant
 def test_flower_refuses_an_accountant_around_robust():
     with pytest.raises(ValueError, match="FedAvg"):
         make_dp_strategy_with_accountant(inner=Robust(FedAvg(), PRIVATE_AGGREGATOR))
 
 
 @pytest.mark.slow
-@needs_accountant
 @pytest.mark.parametrize("dtype", [np.float32, weekly_case(np.float64)])
 def test_no_client_moves_the_model_by_more_than_its_share(dtype):
     n, rng = 5, np.random.default_rng(0)
@@ -299,7 +292,6 @@ def test_no_client_moves_the_model_by_more_than_its_share(dtype):
             )
 
 
-@needs_accountant
 def test_no_array_depends_on_clients_without_noise():
     model = {"w": np.ones(3, np.float32), "frozen": np.ones(2, np.float32), "ids": np.arange(4), **BATCH_NORM}
 
@@ -319,7 +311,6 @@ def test_no_array_depends_on_clients_without_noise():
 
 
 @pytest.mark.medium
-@needs_accountant
 @pytest.mark.parametrize("broken", [1, CLIENTS])
 def test_clients_that_send_nan_stop_no_round_and_skip_no_noise(broken):
     def reply_with_nan(message, arrays, metrics):
@@ -352,7 +343,6 @@ def test_a_step_of_zero_stops_no_wrapper(api, side):
 
 
 @pytest.mark.medium
-@needs_accountant
 def test_a_resumed_run_has_the_epsilon_of_one_that_never_stopped(tmp_path, caplog):
     whole = Robust(make_dp_strategy_with_accountant(n=CLIENTS), PRIVATE_AGGREGATOR)
     run_strategy(whole, make_grid(), 5)
@@ -369,7 +359,6 @@ def test_a_resumed_run_has_the_epsilon_of_one_that_never_stopped(tmp_path, caplo
 
 
 @pytest.mark.medium
-@needs_accountant
 def test_a_resumed_run_ends_at_max_epsilon(tmp_path):
     def make_strategy_with_budget(**options):
         return Robust(make_dp_strategy_with_accountant(n=CLIENTS, max_epsilon=2.0), PRIVATE_AGGREGATOR, **options)
@@ -387,7 +376,6 @@ def test_a_resumed_run_ends_at_max_epsilon(tmp_path):
     assert len({strategy.privacy_spent() for strategy in runs}) == 1
 
 
-@needs_accountant
 def test_a_round_that_cannot_be_saved_is_not_sent(tmp_path, monkeypatch):
     def raise_disk_full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -405,7 +393,6 @@ def test_a_round_that_cannot_be_saved_is_not_sent(tmp_path, monkeypatch):
 
 
 @pytest.mark.medium
-@needs_accountant
 def test_a_checkpoint_that_would_count_too_little_is_refused(tmp_path):
     def resume_private_run(folder, **options):
         run_strategy(

@@ -21,7 +21,6 @@ from byzflow_flower.cli.runs import Cell, Outcome, Plan
 from byzflow_flower.cli.table import format_result, write_verdict
 from byzflow_flower.cli.try_app import PLAIN, _parse_run_config, _run_trial, load_app
 from tests.flower.commands import invoke_try
-from tests.flower.private_strategies import needs_accountant
 from tests.flower.unprotected_app import app_folder as app_folder
 from tests.packaging.temporary_plugins import (
     install_plugin,
@@ -34,7 +33,6 @@ ONLY_DEFAULT = ("--aggregator", "arc | caf")
 
 
 @pytest.mark.medium
-@needs_accountant
 def test_a_false_privacy_guarantee_is_a_warning_in_a_trial(app_folder: Path) -> None:
     server = app_folder / "tried_app" / "server_app.py"
     text = server.read_text().replace(
