@@ -32,14 +32,12 @@ def load_config(folder: Path, *settings: str) -> Config:
 def describe_nodes(config: Config) -> dict[str, tuple]:
     """Return all that the keys say about each site, by its name."""
     plan = make_plan(config, "star")
-    resolved, attacks = plan.resolved, plan.resolved.config.attack.name
+    resolved = plan.resolved
     return {
         name: (
             node in resolved.config.federation.trusted_nodes,
-            node in resolved.byzantine,
             resolved.roles[node],
             (plan.rounds.sizes or {}).get(node),
-            attacks if isinstance(attacks, str) else attacks.get(node),
         )
         for node, name in plan.learners.site_names.items()
     }
@@ -50,15 +48,10 @@ def describe_nodes(config: Config) -> dict[str, tuple]:
     ("settings", "line"),
     [
         (["federation.trusted_nodes=[3, 'north']"], 'federation.trusted_nodes = ["west", "north"]'),
-        (["nodes.byzantine=[2]", "attack.name=label_flip"], 'nodes.byzantine = ["süd"]'),
         (["nodes.roles.1=train"], 'nodes.roles = {"site 7" = "train"}'),
         (["nodes.sizes=[13, 12, 11, 10]"], 'nodes.sizes = {"north" = 13.0, "site 7" = 12.0,'),
-        (
-            ["nodes.byzantine=1", "attack.name.3=none"],
-            'nodes.byzantine = ["west"], and attack.name = {"west" = "none"}',
-        ),
     ],
-    ids=["trust", "attackers", "roles", "sizes", "attacks"],
+    ids=["trust", "roles", "sizes"],
 )
 def test_an_id_is_refused_and_its_pasted_name_stays_with_the_site(tmp_path, settings, line):
     write_sites(tmp_path)
@@ -77,8 +70,8 @@ def test_an_id_is_refused_and_its_pasted_name_stays_with_the_site(tmp_path, sett
 
 def test_shards_by_name_fix_the_ids(tmp_path):
     write_sites(tmp_path)
-    with pytest.raises(SpecError, match=r'data.shards = \{0 = "west", 1 = "site 7", 2 = "süd", 3 = "north"'):
-        make_plan(load_config(tmp_path, "data.shards={0 = 3, 3 = 0}"), "star")
+    with pytest.raises(SpecError, match=r'trusted_nodes = \["west"\]$'):
+        make_plan(load_config(tmp_path, "data.shards={0 = 3, 3 = 0}", "federation.trusted_nodes=[0]"), "star")
     config = load_config(tmp_path, "data.shards={0 = 'west', 3 = 'north'}", "federation.trusted_nodes=[0]")
     assert [name for name, facts in describe_nodes(config).items() if facts[0]] == ["west"]
 
@@ -87,7 +80,6 @@ def test_shards_by_name_fix_the_ids(tmp_path):
     ("settings", "problem"),
     [
         (["federation.trusted_nodes=['nort']"], "federation.trusted_nodes: .*'nort'.*north"),
-        (["nodes.byzantine=['west']"], "nodes.byzantine: .*attack.knowledge"),
         (["nodes.roles={west = 'train', 3 = 'eval'}"], "nodes.roles: .*by its id and by its name"),
         (["nodes.count=3", "federation.trusted_nodes=['west']"], r"'west'.*süd\+west"),
     ],
@@ -102,6 +94,12 @@ def test_an_attacker_without_a_site_keeps_its_id(tmp_path):
     write_sites(tmp_path)
     config = load_config(tmp_path, "nodes.count=5", "nodes.byzantine=[0]", "federation.trusted_nodes=['7']")
     assert build_federation(config, "star").state.run.trusted == {2}
+
+
+def test_a_simulated_attacker_with_a_site_keeps_its_id(tmp_path):
+    write_sites(tmp_path)
+    plan = make_plan(load_config(tmp_path, "nodes.byzantine=[2]", "attack.name.2=label_flip"), "star")
+    assert [plan.learners.site_names[node] for node in plan.resolved.byzantine] == ["süd"]
 
 
 def test_a_server_excludes_a_site_by_its_name(tmp_path):

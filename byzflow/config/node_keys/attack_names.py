@@ -16,17 +16,13 @@ TRAINING_ATTACKS = frozenset({LABEL_FLIP, "none"})
 def list_attacker_ids(config: Config) -> tuple[int, ...]:
     """Return the ids in `nodes.byzantine`, unchecked. A count stands for the last nodes."""
     setting, count = config.nodes.byzantine, config.nodes.count
-    if isinstance(setting, int):
-        return tuple(range(count - setting, count))
-    return tuple(sorted({node for node in setting if isinstance(node, int)}))
+    return tuple(range(count - setting, count)) if isinstance(setting, int) else tuple(sorted(set(setting)))
 
 
 def get_attack(config: Config, node: int) -> str:
     """Return the attack that a node has if it is Byzantine."""
     names = config.attack.name
-    if isinstance(names, str):
-        return names
-    return {str(key): name for key, name in names.items()}.get(str(node), "sign_flip")
+    return names if isinstance(names, str) else names.get(node, "sign_flip")
 
 
 def list_data_nodes(config: Config) -> list[int]:

@@ -12,7 +12,7 @@ import torch
 
 from byzflow.config.config import Config, replace_keys
 from byzflow.config.data import load_with_holdouts
-from byzflow.config.node_keys.attack_names import list_attacker_ids, list_data_nodes
+from byzflow.config.node_keys.attack_names import list_data_nodes
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import SpecError, suggest_names
 from byzflow.learning.datasets import Split
@@ -21,8 +21,8 @@ from byzflow.learning.description.site_tables import MAX_SITES
 from byzflow.learning.partitions import OWN, partition_by_groups
 
 VETTING_KEYS = ("federation.trusted_nodes", "federation.exclude_nodes", "federation.readmit")
-NODE_KEYS = (*VETTING_KEYS, "nodes.byzantine", "nodes.roles", "nodes.sizes", "attack.name")
-"""The keys with a list of nodes, or a table by node."""
+NODE_KEYS = (*VETTING_KEYS, "nodes.roles", "nodes.sizes")
+"""The keys that decide how much a site counts. Each has a list of nodes, or a table by node."""
 SITES = "the sites of the nodes"
 """The setting of a checkpoint that has the result of `name_sites`, as JSON."""
 Sites = Mapping[int, str]
@@ -80,11 +80,6 @@ def resolve_site_names(config: Config, description: Description | None, stored: 
         if any(isinstance(entry, str) for entry in nodes):
             table, name = key.split(".")
             config = replace_keys(config, table, **{name: _replace_names(key, nodes, names)})
-    if list_data_nodes(config) != data_nodes:
-        raise SpecError(
-            "nodes.byzantine: an attacker that sees all honest vectors holds no site: list each attacking site here "
-            'by name, and set attack.knowledge = "own", or use an attack that trains, such as label_flip'
-        )
     return config
 
 
@@ -122,13 +117,9 @@ def refuse_moving_ids(written: Config, resolved: Config, split: Split) -> None:
     """Raise SpecError, with the lines to paste, if the `written` keys have an id where they could have a name."""
     sites, parts = name_sites(resolved, split), _name_parts(resolved, split)
     moving = {node: site for node, site in sites.items() if not isinstance(written.data.shards.get(node), str)}
-    has_own_nodes = len(parts) == len(split.group_names)  # a mix of small clients is no site to size, or to attack
+    has_own_nodes = len(parts) == len(split.group_names)  # a mix of small clients is no site to size, or to give a role
     values = {key: _read_nodes(written, key) for key in (NODE_KEYS if has_own_nodes else VETTING_KEYS)}
-    if isinstance(written.nodes.byzantine, int) and moving.keys() & values.get("attack.name", ()):
-        values["nodes.byzantine"] = list_attacker_ids(written)  # a site needs its name in both keys
     lines = [format_site_key(key, nodes, moving) for key, nodes in values.items() if moving.keys() & nodes]
-    if has_own_nodes and parts.keys() & written.data.shards.values():
-        lines.append(format_site_key("data.shards", sites, {}))
     if lines:
         raise SpecError(
             "nodes are numbered by the sizes of their sites, so an id means another site once a file has grown: check "
