@@ -109,6 +109,12 @@ def test_a_server_excludes_a_site_by_its_name(tmp_path):
     assert deploy(load_config(tmp_path, "federation.exclude_nodes=['süd']"), "star").run.set_aside == {2}
 
 
+def test_a_server_readmits_a_site_by_its_name(tmp_path):
+    write_sites(tmp_path)
+    config = load_config(tmp_path, "federation.readmit=['süd']", f"federation.checkpoint={tmp_path / 'run'}")
+    assert deploy(config, "star").readmit == (2,)
+
+
 @pytest.mark.medium
 def test_the_nodes_of_a_resumed_run_keep_their_sites(tmp_path):
     write_sites(tmp_path)
