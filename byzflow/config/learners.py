@@ -81,6 +81,8 @@ class Learners:
     """The means and deviations by which all inputs are standardised."""
     data_digest: str = field(default="", kw_only=True)
     """Identifies the samples of a run with a checkpoint."""
+    scoring_sites: int = field(default=0, kw_only=True)
+    """The number of honest nodes with enough rows of their own to report the score that chooses a round."""
 
     @classmethod
     @create_on_cpu
@@ -122,6 +124,7 @@ class Learners:
             return shared_settings | {"data": data, "test": test, "local_steps": local_steps, "seed": seed}
 
         settings: dict[int, dict[str, Any]] = {}
+        min_rows, scoring_sites = config.data.min_rows or MIN_ROWS, 0
         for node, (part, test_rows) in parts.items():
             test = shared_test
             if test_rows is not None:
@@ -132,9 +135,10 @@ class Learners:
                 settings[node]["seed"] = None
             if by_site:
                 settings[node]["site_test"] = select_site_test_data(split, part, test) if test_rows is None else test
-                settings[node]["min_site_rows"] = config.data.min_rows or MIN_ROWS
+                settings[node]["min_site_rows"] = min_rows
                 own_rows = _select_site_validation(resolved, split, part, validation, held_groups)
                 settings[node]["site_validation"] = own_rows
+                scoring_sites += node not in attacks and len((own_rows or settings[node]["site_test"])[1]) >= min_rows
             if config.model.own_start:
                 settings[node]["learner"] = _build_own_model(config, split, node, module)
         if len(split.train_y):  # a server may have no samples
@@ -158,7 +162,17 @@ class Learners:
         if by_site:
             names = make_site_names(config, split, {node: part for node, (part, _) in parts.items()})
         return cls(
-            split, makers, samples, server, aim, task, names, validation=validation, moments=moments, data_digest=digest
+            split,
+            makers,
+            samples,
+            server,
+            aim,
+            task,
+            names,
+            validation=validation,
+            moments=moments,
+            data_digest=digest,
+            scoring_sites=scoring_sites,
         )
 
     def compute_sample_weights(self, resolved: Resolved) -> dict[NodeId, float]:

@@ -176,6 +176,15 @@ def test_the_best_round_of_sites_needs_their_scores(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match=r"model\.keep.*metrics\.sites = true"):
         make_plan(load_best_round_config(tmp_path, "metrics.sites=false"), "star")
     make_plan(load_best_round_config(tmp_path, "metrics.sites=false", "aggregation.f=0"), "star")
+    deploy(load_best_round_config(tmp_path, "metrics.sites=false"), "star").node(0)  # it may rejoin a stored run
+
+
+@pytest.mark.parametrize("key", ["data.validation", "data.test_share"])
+def test_the_best_round_is_refused_if_too_few_sites_can_score(tmp_path: Path, key: str) -> None:
+    with pytest.raises(SpecError, match=rf"model\.keep: .* 3 sites .* raise {key},"):
+        make_plan(load_best_round_config(tmp_path, f"{key}=0.03"), "star")
+    make_plan(load_best_round_config(tmp_path, f"{key}=0.2"), "star")
+    make_plan(load_best_round_config(tmp_path, f"{key}=0.03", "model.keep=last"), "star")
 
 
 def test_a_site_that_hardly_widens_a_scale_keeps_its_part_in_it(
