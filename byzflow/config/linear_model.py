@@ -80,7 +80,7 @@ def find_coefficients(
     pooled = {} if fit is None else compute_coefficients(fit, description, with_missing)
     for name, output in coefficients.items():
         output["limited"] = [names.get(sender, sender) for sender in senders]
-        output["pooled"] = select_lines(pooled[name], marks) if pooled else {}
+        output["pooled_estimate"] = select_lines(pooled[name], marks) if pooled else {}
     return coefficients
 
 

@@ -238,10 +238,10 @@ def test_moved_log_odds_have_the_pooled_ones_beside_them_and_the_limited_site(tm
     results = [json.loads(invoke_run(tmp_path, "--json", f"--set=aggregation.f={f}").stdout) for f in (0, 1)]
     plain, protected = (result["coefficients"]["yes"] for result in results)
     assert protected["limited"][0] == "c"
-    assert protected["pooled"].keys() == protected["marks"].keys()
-    assert protected["pooled"]["tick = x"] == pytest.approx(plain["columns"]["tick"]["x"], abs=0.01)
+    assert protected["pooled_estimate"].keys() == protected["marks"].keys()
+    assert protected["pooled_estimate"]["tick = x"] == pytest.approx(plain["columns"]["tick"]["x"], abs=0.01)
     (line,) = [line for line in format_coefficients({"yes": protected}, False) if line.startswith("tick = x")]
-    assert f"{protected['pooled']['tick = x']:+.4g}" in line
+    assert f"{protected['pooled_estimate']['tick = x']:+.4g}" in line
     assert "limited: c" in line
 
 

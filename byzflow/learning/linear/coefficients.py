@@ -17,7 +17,7 @@ UNFINISHED, MOVED, SHRUNK, EARLY = "unfinished", "moved", "shrunk", "early"
 EXPLANATION_BY_MARK = {
     UNFINISHED: "the run ended before the coefficients had settled; raise or unset federation.rounds",
     MOVED: "the sites disagree, so the protection moved it, perhaps by over a standard error from the pooled fit, "
-    "which their gradients estimate; check the limited sites, or trust all by aggregation.f = 0",
+    "whose estimate is rough for classes; check the limited sites, or trust all by aggregation.f = 0 for the exact fit",
     SHRUNK: "the ridge term moved it by about a standard error or more; it has few rows, or a similar column",
     EARLY: "the model's file has an earlier round, which tested better and is no settled fit; "
     'model.keep = "last" saves the last round',
@@ -26,8 +26,8 @@ Coefficients = dict[str, dict[str, Any]]
 """By target or class: the "intercept", and under "columns" a number for each column, or for each of its words.
 
 The first word of a column is the reference, and has 0. "marks" has a key of `EXPLANATION_BY_MARK` for each line of
-the table that needs one. If the protection has moved any, "pooled" has the pooled fit for each marked line, and
-"limited" the sites that count less.
+the table that needs one. If the protection has moved any, "pooled_estimate" estimates the pooled fit for each
+marked line, and "limited" has the sites that count less.
 """
 
 
@@ -126,10 +126,10 @@ def format_coefficients(coefficients: Coefficients | None, is_regression: bool) 
     rows = [["column", *(name for name, _ in outputs)]]
     if has_odds:
         rows[0].append("odds ratio")
-    pooled = [output["pooled"] for _, output in outputs if output.get("pooled")]
+    pooled = [output["pooled_estimate"] for _, output in outputs if output.get("pooled_estimate")]
     limited = join_words(outputs[0][1].get("limited", ()))
     if pooled:
-        rows[0].append("pooled")
+        rows[0].append("pooled estimate")
     rows[0].append("mark" if marks else "")
     for entries in [*zip(*by_output, strict=True)][:MAX_LINES]:
         name, coefficient, is_word = entries[0]
