@@ -136,7 +136,9 @@ class Learners:
             if by_site:
                 settings[node]["site_test"] = select_site_test_data(split, part, test) if test_rows is None else test
                 settings[node]["min_site_rows"] = min_rows
-                own_rows = _select_site_validation(resolved, split, part, validation, held_groups)
+                own_rows = None
+                if is_deployed or resolved.chooses_round:  # only the server may have the keys of the model's file
+                    own_rows = _select_site_validation(config, split, part, validation, held_groups)
                 settings[node]["site_validation"] = own_rows
                 scoring_sites += node not in attacks and len((own_rows or settings[node]["site_test"])[1]) >= min_rows
             if config.model.own_start:
@@ -275,12 +277,12 @@ def _collect_training_settings(resolved: Resolved, split: Split, moments: Moment
 
 
 def _select_site_validation(
-    resolved: Resolved, split: Split, part: Any, validation: Pair | None, held_groups: Mapping[str, torch.Tensor]
+    config: Config, split: Split, part: Any, validation: Pair | None, held_groups: Mapping[str, torch.Tensor]
 ) -> Pair | None:
-    """Return the validation rows that come from the sites of a node; None if it reports no score on any."""
-    if validation is None or resolved.config.data.partition == OWN:
+    """Return the validation rows that come from the sites of a node; None if no rows are known to."""
+    if validation is None or config.data.partition == OWN:
         return validation
-    if split.groups is None or not resolved.chooses_round:
+    if split.groups is None:
         return None
     rows = torch.isin(held_groups[VALIDATION], split.groups[part].unique())
     return validation[0][rows], validation[1][rows]

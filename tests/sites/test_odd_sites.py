@@ -12,6 +12,7 @@ import pytest
 
 import byzflow
 from byzflow.config.build import build_federation, make_plan
+from byzflow.config.config import replace_keys
 from byzflow.config.data import describe_data, load_split
 from byzflow.config.deployment import deploy
 from byzflow.config.description_file import format_description
@@ -170,6 +171,13 @@ def test_deployed_nodes_that_share_a_table_choose_the_round_by_their_own_validat
     pooled = processes["server"].history.metric("validation")
     assert pooled[0] > pooled[-1]
     assert read_model_file(tmp_path / "m.safetensors")[1]["rounds"] == "6"
+
+
+def test_a_worker_without_the_keys_of_the_models_file_reports_what_its_server_expects(tmp_path: Path) -> None:
+    settings = load_best_round_config(tmp_path, "data.validation=0.3")
+    server, worker = deploy(settings, "star"), deploy(replace_keys(settings, "model", file=None, keep=None), "star")
+    assert worker.site_metrics == server.site_metrics
+    assert "validation" in worker.node(0).evaluate_site()
 
 
 def test_the_best_round_of_sites_needs_their_scores(tmp_path: Path) -> None:
