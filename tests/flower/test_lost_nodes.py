@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, ConfigRecord, Context, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.client import NumPyClient
 from flwr.clientapp import ClientApp
 from flwr.common import ndarrays_to_parameters
@@ -28,6 +28,7 @@ from byzflow import make_verdict
 from byzflow_flower import AttackedGrid, ClientLoss, GossipStrategy, Robust, legacy
 from byzflow_flower.audit.round_audit import NO_REPLY
 from byzflow_flower.internals import set_server_identity
+from byzflow_flower.robust.waits.exchange import send_and_receive
 from tests.flower.timed_runs import (
     TIMEOUT_S,
     USUAL_S,
@@ -75,6 +76,18 @@ def test_gossip_waits_one_timeout_for_a_node_that_stays():
     grid = make_gossip_grid(ClockGrid)
     run_on_clock(GossipStrategy("complete", nodes=5), grid, 1)
     assert TIMEOUT_S < grid.now < TIMEOUT_S + LEAVES_S
+
+
+def test_a_simulation_is_polled_as_often_as_by_flower():
+    class SimulatedGrid(ClockGrid):
+        pull_interval = 0.1  # as in InMemoryGrid
+
+    grid = SimulatedGrid(range(10, 15), lambda message, now: 19, answer_any_step)
+    with grid.share_clock():
+        set_server_identity()
+        content = RecordDict({"arrays": ArrayRecord([np.zeros(4)])})
+        assert send_and_receive(grid, [Message(content, 10, "train")], HOUR_S)
+    assert grid.now == pytest.approx(19, abs=0.2)
 
 
 @pytest.mark.parametrize("grace", [None, 4])

@@ -52,6 +52,7 @@ def wait_for_replies(
     """
     started = time.monotonic()
     next_roll_call = ROLL_CALL_S
+    max_pause = getattr(stragglers.grid, "pull_interval", MAX_POLL_S)  # Flower's simulation polls more often
     while True:
         arrived = stragglers.pull_replies(set(stragglers.requests), step.pushed_ids)
         stragglers.record_replies(step, arrived)
@@ -70,7 +71,7 @@ def wait_for_replies(
         wait.unsent = [message for message in wait.unsent if not has_expired(message)]
         if not wait.unsent and step.pushed_ids.isdisjoint(stragglers.requests):
             return wait.replies
-        pause = POLL_SECONDS if step.has_grace else max(POLL_SHARE * wait.seconds, MIN_POLL_S)
+        pause = POLL_SECONDS if step.has_grace else min(max(POLL_SHARE * wait.seconds, MIN_POLL_S), max_pause)
         pause = max(pause, stragglers.downloads.calls / MAX_PULLS_PER_S)
         time.sleep(min(pause, MAX_POLL_S, max(wait.end - wait.seconds, MIN_POLL_S)))
         wait.seconds = time.monotonic() - started
