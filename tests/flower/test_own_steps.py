@@ -5,7 +5,7 @@ import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord
 from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import strategy as older
-from flwr.serverapp.strategy import FedAdam, FedAvg
+from flwr.serverapp.strategy import FedAdam, FedAvg, QFedAvg
 
 from byzflow.errors import SpecError
 from byzflow_flower import Robust, legacy
@@ -129,8 +129,8 @@ def test_the_older_api_has_the_same_rule():
         parameters, metrics = average(results)
         return ndarrays_to_parameters([2 * array for array in parameters_to_ndarrays(parameters)]), metrics
 
-    def report_examples(average, results):
-        return average(results)[0], {"total": sum(result.metrics["accuracy"] for _, result in results)}
+    def report_worst(average, results):
+        return average(results)[0], {"worst": min(result.metrics["accuracy"] for _, result in results)}
 
     expected, _ = run_fit_rounds(legacy.Robust(older.FedAvg()))
     found, _ = run_fit_rounds(legacy.Robust(override_older(pass_on)))
@@ -138,7 +138,7 @@ def test_the_older_api_has_the_same_rule():
     steps = {
         "other arrays": double,
         "without": lambda _, results: (results[0][1].parameters, {}),
-        "total": report_examples,
+        "worst": report_worst,
     }
     for problem, step in steps.items():
         with pytest.raises(SpecError, match=f"Own.aggregate_fit .*{problem}.*strategy_metrics"):
@@ -172,6 +172,59 @@ def test_a_later_round_may_keep_the_model_but_not_change_the_average():
     assert run(override(make_step(None))).arrays["layer.bias"] == run(FedAvg(), 1).arrays["layer.bias"]
     with pytest.raises(SpecError, match="without Flower's average"):
         run(override(make_step(add_up)))
+
+
+def test_a_later_round_may_restore_an_earlier_model():
+    returned = []
+
+    def stop_early(average, replies):
+        returned.append(average(replies)[0])
+        return returned[0 if len(returned) == 3 else -1], None
+
+    assert run(override(stop_early), 3).arrays["layer.bias"] == run(FedAvg(), 1).arrays["layer.bias"]
+
+
+def test_the_first_round_after_a_resume_may_keep_the_model_but_round_1_may_not(tmp_path):
+    saved = run(FedAvg(), 1, checkpoint=tmp_path).arrays
+    resumed = run(override(lambda average, replies: (saved, None)), 2, checkpoint=tmp_path)
+    assert resumed.arrays["layer.bias"] == saved["layer.bias"]
+    with pytest.raises(SpecError, match="without Flower's average"):
+        run(override(lambda average, replies: (make_initial_model(**BATCH_NORM), None)), 1)
+
+
+def make_grid_with_losses(losses):
+    def answer(message, arrays, metrics):
+        loss = losses[message.metadata.dst_node_id - 100]
+        return make_reply(message, arrays, metrics | {"loss": loss, "train_loss": loss})
+
+    return make_grid(len(losses), dict.fromkeys(range(len(losses)), make_client(answer)))
+
+
+@pytest.mark.parametrize(
+    ("losses", "report", "warnings"),
+    [
+        ([0.6, 0.8, 1.0, 1.2, 1.4], lambda metrics, replies: 1, 1),  # one client has moved the median to the round
+        ([0.6, 0.8, 0.9, 1.2, 1.4], lambda metrics, replies: 1, 0),
+        ([0.6, 0.8, 0.9, 1.2, 1.4], lambda metrics, replies: sum(r.content["metrics"]["loss"] for r in replies), 1),
+        ([0.6, 0.8, 0.9], lambda metrics, replies: metrics["loss"], 0),  # the trimmed estimate is the median
+    ],
+)
+def test_a_metric_that_only_equals_a_median_ends_no_run(losses, report, warnings, caplog):
+    def step(average, replies):
+        arrays, metrics = average(replies)
+        return arrays, MetricRecord({"own": report(metrics, replies)})
+
+    run_strategy(Robust(override(step), f=1), make_grid_with_losses(losses), 1)
+    assert sum("seems to compute 'own'" in line for line in list_warnings(caplog)) == warnings
+
+
+def test_buffers_stay_out_of_the_norms_of_a_saving_qfedavg():
+    plain = QFedAvg(client_learning_rate=0.1, fraction_evaluate=0.0)
+    models = [
+        run_strategy(Robust(strategy), make_grid_with_losses([0.5] * 5), 1, make_initial_model(**BATCH_NORM)).arrays
+        for strategy in (plain, override(pass_on, QFedAvg, client_learning_rate=0.1))
+    ]
+    assert models[0] == models[1]
 
 
 @pytest.mark.parametrize("strangers", [2, 3])

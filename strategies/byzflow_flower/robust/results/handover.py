@@ -16,7 +16,7 @@ from byzflow.errors import FederationError, format_error
 from byzflow_flower.arrays.records import select_records
 from byzflow_flower.robust.replies.claims import as_float, get_value_layout, protect_claims
 from byzflow_flower.robust.replies.validation import Reply
-from byzflow_flower.robust.results.scores import ROBUST_PREFIX, Scores
+from byzflow_flower.robust.results.scores import Scores
 from byzflow_flower.robust.wrapped.metric_functions import (
     MetricFunction,
     call_with_fallbacks,
@@ -125,20 +125,27 @@ class Handover:
         """Whether each client has chosen a value that the strategy gets."""
         return bool(self._protected.labels)
 
-    def find_reported_median(self, reported: Mapping[str, Any]) -> str:
-        """Return a metric of the step that is a median in which more than f clients differ, or a sum of those; or "".
+    def find_reported_median(self, reported: Mapping[str, Any]) -> tuple[str, bool]:
+        """Return a metric of the step that equals a median in which more than f clients differ, or its sum; or "".
 
-        The step has then computed it from the replies, and would get another value from the clients' own.
+        The flag tells whether it is the very object from a reply, as `max` returns it. An equal value may be chance, or
+        the work of f clients, who can move a median to a number such as the round.
         """
-        medians = []
-        for key, median in self._protected.values[0].items():
-            if isinstance(median, int | float) and sum(claims.get(key) != median for claims in self._claims) > self._f:
-                medians += [as_float(median), len(self._replies) * as_float(median)]
+        medians = [
+            median
+            for key, median in self._protected.values[0].items()
+            if isinstance(median, int | float) and sum(claims.get(key) != median for claims in self._claims) > self._f
+        ]
+        given = [*self._scores.trimmed.values(), *self._scores.twins.values(), *self._plain_means.values()]
+        totals = [count * as_float(median) for median in medians for count in (1, len(self._replies))]
+        similar = ""
         for name, value in reported.items():
-            is_own = value != self._plain_means.get(name) and not name.startswith(ROBUST_PREFIX)
-            if is_own and isinstance(value, int | float) and any(math.isclose(value, median) for median in medians):
-                return name
-        return ""
+            if isinstance(value, float) and any(value is median for median in medians):  # Python shares small ints
+                return name, True
+            is_own = isinstance(value, int | float) and not any(value is other for other in given)
+            if is_own and any(math.isclose(as_float(value), total) for total in totals):
+                similar = name
+        return similar, False
 
     def _explain_failure(self) -> str:
         if self._protected.withheld:

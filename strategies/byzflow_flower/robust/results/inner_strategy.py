@@ -27,7 +27,7 @@ from byzflow_flower.robust.results.handover import Handover, StepFailed, call_ev
 from byzflow_flower.robust.results.scores import Scores, ScoreTolerance
 from byzflow_flower.robust.step import RoundOptions, StepResult
 from byzflow_flower.robust.wrapped import wrapping
-from byzflow_flower.robust.wrapped.averages import Average, list_flower_steps, watch_averages
+from byzflow_flower.robust.wrapped.averages import Average, hash_model, list_flower_steps, watch_averages
 from byzflow_flower.robust.wrapped.metric_functions import is_from_flower
 from byzflow_flower.robust.wrapped.privacy import ServerNoise, allow_zero_step, find_privacy_wrappers
 
@@ -95,9 +95,11 @@ class InnerStrategy:
         # The name of a step that may do more than average, or "".
         self._own_train = wrapping.find_custom_step(strategy, wrapping.TRAIN_STEPS, averages)
         self._overridden = wrapping.find_custom_step(strategy, wrapping.TRAIN_STEPS, averages=None)
-        self._is_undeclared = bool(self._overridden) and not is_plain and metrics is None
         bases = list_flower_steps(wrapping.list_nested_strategies(strategy))
         self._weighs_clients = any(base.__name__ not in averages for base, _ in bases)
+        # These of Flower's steps would count changed buffers in the norm of an update.
+        self._takes_norms = bool(self._privacy_wrappers) or any(base.__name__ == "QFedAvg" for base, _ in bases)
+        self._earlier_models: set[int] = set()  # the hashes of those that an undeclared step was sent, or has returned
         self._own_loop = getattr(type(strategy), "start", Strategy.start) is not Strategy.start
         self.repeats = LogBackoff()
         # Whether `aggregate_train` gets each client's model, and not the robust one in all replies.
@@ -112,6 +114,10 @@ class InnerStrategy:
     def may_change_step(self) -> bool:
         """Whether the next model may differ from the one that was validated, as with FedAdam."""
         return bool(wrapping.find_custom_step(self.strategy, wrapping.TRAIN_STEPS, PLAIN_CLASSES))
+
+    @property
+    def _is_undeclared(self) -> bool:
+        return bool(self._overridden) and not self.is_plain_mean and self.metrics is None
 
     def check_metric_function(self) -> None:
         """Raise SpecError if the app's metric function of training would get medians that it has not accepted."""
@@ -198,7 +204,7 @@ class InnerStrategy:
         self._model.buffers = self._compute_buffers(options.buffer_rule, result, array_f, examples)
         all_floats = bool(self._privacy_wrappers)
         model = self._model.apply_update(result.update, result.restore_common, all_floats)
-        if self._overridden and not self._privacy_wrappers:  # Flower's own steps would count buffers in their norms
+        if self._overridden and not self._takes_norms:
             model = self._model.add_next_buffers(model)
         is_protected = not self._gets_own_replies and (self.metrics != "own" or self.is_plain_mean)
         is_steering = is_protected and bool(self._overridden)
@@ -219,9 +225,12 @@ class InnerStrategy:
             with invalid_numbers, allow_zero_step(self._privacy_wrappers), noise_source, watch as averages:
                 arrays, metrics = handover.call_strategy(self._make_view(), result.audit.server_round, is_steering)
             if averages is not None and replies:
-                # To keep the model is no step. In the first round, it may also be a mask that no median passes.
-                if arrays is not None and (options.is_first or arrays != self._model.record):
-                    self._check_arrays(arrays, [call for call in averages if call.is_of(model)], handover, f)
+                # To keep or restore a model is no step. In round 1, it may also be a mask that no median passes.
+                self._earlier_models.add(hash_model(self._model.record))
+                if arrays is not None:
+                    if result.audit.server_round <= 1 or hash_model(arrays) not in self._earlier_models:
+                        self._check_arrays(arrays, [call for call in averages if call.is_of(model)], handover, f)
+                    self._earlier_models.add(hash_model(arrays))
                 if options.is_first:
                     self._check_metrics(metrics, handover)
         except StepFailed as error:
@@ -257,10 +266,14 @@ class InnerStrategy:
             raise SpecError(problem)
 
     def _check_metrics(self, metrics: MetricRecord, handover: Handover) -> None:
-        """Raise SpecError if the step does the work of a metric function."""
+        """Raise SpecError if the step does the work of a metric function, and warn if it seems to."""
         reported = cast(Any, self.strategy).reported if wrapping.is_older_api(self.strategy) else metrics
-        if name := handover.find_reported_median(reported or {}):
-            raise SpecError(f"{self._overridden} reports {name!r:.40} from the medians in its replies. {GETS_MEDIANS}")
+        name, is_certain = handover.find_reported_median(reported or {})
+        problem = f"{name!r:.40} from the medians in its replies. {GETS_MEDIANS}"
+        if is_certain:
+            raise SpecError(f"{self._overridden} reports {problem}")
+        if name:
+            logger.warning("%s seems to compute %s", self._overridden, problem)
 
     def _collect_scores(
         self,

@@ -42,6 +42,11 @@ class Average(NamedTuple):
 _averages: ContextVar[list[Average] | None] = ContextVar("byzflow_averages", default=None)
 
 
+def hash_model(model: ArrayRecord) -> int:
+    """Return a number by which this process recognizes a model, without keeping it."""
+    return hash(frozenset((name, array.data) for name, array in model.items()))
+
+
 def list_flower_steps(strategies: Iterable[Any]) -> list[tuple[type, str]]:
     """Return Flower's classes among the bases of these strategies that have a step of training, with its name."""
     bases = [base for strategy in strategies for base in type(strategy).__mro__ if base.__name__ != "Strategy"]
