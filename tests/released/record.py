@@ -26,15 +26,17 @@ TEMPLATE = Path(__file__).with_name("template")
 PICKLES = "held_objects.json.gz"
 STEP_TIMEOUT_S = 3600  # only for hangs, since a timeout discards the whole draft
 WRITE_PICKLES = """
-import pathlib, runpy, sys
+import functools, pathlib, runpy, sys
+import byzflow_flower
 from byzflow_lightning import RobustReducer
 
 RobustReducer.sound = property(lambda reducer: reducer.has_usable_gradient)
+byzflow_flower.Robust = functools.partial(byzflow_flower.Robust, strategy_metrics="median")
 del sys.argv[0]
 sys.path[0] = str(pathlib.Path(sys.argv[0]).parent)
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
-"""Runs `held_objects.py`, which never changes, and would leave out the reducers for want of that name."""
+"""Runs `held_objects.py`, which never changes, and would leave out objects for want of that name and option."""
 
 
 def find_local_paths(record: Path) -> list[str]:

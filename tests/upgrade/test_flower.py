@@ -12,6 +12,7 @@ from flwr.serverapp.strategy import FedAvg
 
 import byzflow.upgrade
 from byzflow.aggregation.state import ByNode, load_state, save_state
+from byzflow.errors import SpecError
 from byzflow_flower import Rejection, Robust
 from byzflow_flower.audit.reputation import Reputation
 from byzflow_flower.gossip.client import STORED_STATE, _load_state
@@ -59,11 +60,25 @@ def test_a_pickle_loads_whole_or_fails_at_once(release, held_objects, subtests):
                     assert instance.add_round({}, {}, [Rejection(1, "bytes")], f=1).strikes == {1: 3}
                 if name == "audit":
                     assert json.dumps([audit.as_dict() for audit in instance])
+                if name in ("strategy", "strategy after a run"):  # its step averages by hand, which needs that option
+                    get_run(instance).wrapped.metrics = "median"
                 result = held_objects.to_plain(held_objects.find_functions(name)[1](instance))
                 if name in ("strategy", "strategy after a run"):
                     assert result == [pytest.approx(expected[0], rel=1e-3), *expected[1:]]
                 else:
                     assert result == expected
+
+
+@pytest.mark.medium
+def test_a_pickled_strategy_that_needs_strategy_metrics_goes_on_in_a_new_robust(held_objects, tmp_path):
+    data, expected = held_objects.read_objects(FOLDER / "0.17.0")["strategy after a run"]
+    with pytest.raises(SpecError, match='strategy_metrics="median"'):
+        held_objects.run_strategy(pickle.loads(data))
+    old = pickle.loads(data)
+    new = Robust(old.strategy, "momentum | median", f=1, trained=("w",), strategy_metrics="median")
+    old.save_state(tmp_path / "state.safetensors")
+    new.load_state(tmp_path / "state.safetensors")
+    assert held_objects.run_strategy(new)[0] == pytest.approx(expected[0], rel=1e-3)
 
 
 @pytest.mark.parametrize("file", ["085cdee/flower/audit.jsonl", "0.2.0/flower/audit.jsonl"])
