@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-import flwr.serverapp
+from flwr.serverapp import RdpAccountant
 
 from byzflow.common.type_hints import read_signature
 from byzflow_flower.arrays.sent_model import SentModel
@@ -29,16 +29,14 @@ from byzflow_flower.upgrade import upgrade_arguments
 Plain = dict[str, Any]
 BUILD_ARGUMENTS = read_signature(build_run).parameters.keys()
 SIZES = {"declared": NodeSizes, **SIZES_BY_NAME}
-RDP_ACCOUNTANT: Any = getattr(flwr.serverapp, "RdpAccountant", None)
-"""None with an older Flower. It holds modules, which Python cannot pickle."""
-PACKED_CLASSES: tuple[type, ...] = tuple(filter(None, (RobustRun, type(DEFAULT_BUFFERS), RDP_ACCOUNTANT)))
-"""Those of the private attributes of a `Robust`, and of its strategy's accountant."""
+PACKED_CLASSES: tuple[type, ...] = RobustRun, type(DEFAULT_BUFFERS), RdpAccountant
+"""Those of the private attributes of a `Robust`, and of its strategy's accountant, whose modules cannot be pickled."""
 
 
 def pack_part(part: Any) -> tuple[str, Any]:
     if isinstance(part, RobustRun):
         return "run", pack_run(part)
-    if type(part) is RDP_ACCOUNTANT:
+    if type(part) is RdpAccountant:
         return "accountant", {"arguments": {"config": part.config}, "state": part.state_dict()}
     return "default buffers", None
 
@@ -48,7 +46,7 @@ def unpack_part(kind: str, plain: Any) -> Any:
     if kind == "default buffers":
         return DEFAULT_BUFFERS
     if kind == "accountant":
-        accountant = RDP_ACCOUNTANT(**plain["arguments"])
+        accountant = RdpAccountant(**plain["arguments"])
         accountant.load_state_dict(plain["state"])
         return accountant
     return unpack_run(plain) if "arguments" in plain else plain
