@@ -9,7 +9,7 @@ ones, and all processes are ended.
 The exit code is 0 if the run completed, the audit named the malicious client, and a site without a registered key could
 neither connect, nor register it, nor submit an app. Otherwise it is 1, and one line gives the reason.
 
-Needs flwr 1.41 or newer, `nginx`, `openssl` 3.0 or newer, and `ssh-keygen`.
+Needs flwr 1.47 or newer, `nginx`, `openssl` 3.0 or newer, and `ssh-keygen`.
 """
 
 from __future__ import annotations
