@@ -284,7 +284,7 @@ def _select_site_validation(
         return validation
     if split.groups is None:
         return None
-    rows = torch.isin(held_groups[VALIDATION], split.groups[part].unique())
+    rows = torch.isin(held_groups[VALIDATION], torch.unique(split.groups[part]))
     return validation[0][rows], validation[1][rows]
 
 
