@@ -238,6 +238,22 @@ def watch_changed_replica(factor):
     return list(watch.suspects())
 
 
+def step_own_share():
+    """Return the verdict if each rank has an optimizer for some parameters, and broadcasts them."""
+    job, reducer = Job(None), RobustReducer()
+    model = DistributedDataParallel(job)
+    reducer.attach(model)
+    optimizer = torch.optim.Adam(list(job.parameters())[get_rank() :: RANKS])
+    for batch in job.batches:
+        model(*batch).backward()
+        optimizer.step()
+        model.zero_grad()
+        for index, parameter in enumerate(job.parameters()):
+            dist.broadcast(parameter.data, index % RANKS)
+    reducer.compare_replicas()
+    return str(byzflow.make_verdict(reducer)) if get_rank() == 0 else ""
+
+
 class Branches(nn.Module):
     """A convolution with channels last, and a layer that only rank 0 uses."""
 

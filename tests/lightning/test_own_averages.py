@@ -80,6 +80,12 @@ def test_healthy_habits_train_as_in_plain_ddp(entry, habit, identical):
     assert "".join(re.findall(r"The gradients of (.*) were identical", verdict)) == identical
 
 
+def test_replicas_are_equal_if_each_rank_steps_its_own_share():
+    verdict = call_on_ranks(RANKS, habits.step_own_share)
+    assert "none of 3 ranks stood out" in verdict
+    assert "differ" not in verdict
+
+
 def test_a_watch_names_no_rank_for_rounding():
     assert call_on_ranks(RANKS, habits.watch_changed_replica, 1 + 2**-22) == []
     assert call_on_ranks(RANKS, habits.watch_changed_replica, 1.01) == [0]

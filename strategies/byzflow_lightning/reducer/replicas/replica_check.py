@@ -129,15 +129,21 @@ class ReplicaCheck:
         self._has_ended |= ends_training
         return have_all_come
 
-    def _compare_now(self, reducer_state: dict[str, Any]) -> None:
+    def _list_compared_sections(self, reducer_state: dict[str, Any]) -> Sections:
         sections = {} if WEIGHTS in self._private else self.state.list_sections(reducer_state)
-        sections = {section: entries for section, entries in sections.items() if section not in self._private}
-        table = all_gather_rows(self._compute_checksum(sections, self._unshared), self._copies.replica_group)
+        return {section: entries for section, entries in sections.items() if section not in self._private}
+
+    def _compare_now(self, reducer_state: dict[str, Any]) -> None:
+        checksum = self._compute_checksum(self._list_compared_sections(reducer_state), self._unshared)
+        table = all_gather_rows(checksum, self._copies.replica_group)
         if self._unhealed:
             table = table[[rank for rank in range(len(table)) if rank not in self._unhealed]]
         if not self._has_differences(table):
             return
-        messages = [self._examine_replicas(sections)]
+        self.state.share_trained_names(
+            lambda own: all_gather_rows(own.to(self._copies.device), self._copies.replica_group)
+        )
+        messages = [self._examine_replicas(self._list_compared_sections(reducer_state))]
         if (shards := self._copies.shard_group) is not None:
             schema, f = tuple[list[Finding], str], (shards.size() - 1) // 2
             messages = list(filter(None, exchange_messages(messages[0], schema, f, shards, self._copies.device)))

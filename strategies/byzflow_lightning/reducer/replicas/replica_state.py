@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
+from itertools import compress
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -76,6 +77,11 @@ class ReplicaState:
             if gradient is not None and get_local_part(gradient).any():
                 self._trained.add(name)
         return self._trained
+
+    def share_trained_names(self, gather: Callable[[Tensor], Tensor]) -> None:
+        """Count what any rank trains, as each may step only its own share. Every rank must call this."""
+        own = torch.tensor([name in self._trained for name in self._parameters], dtype=torch.uint8, device="cpu")
+        self._trained |= self._unfrozen.intersection(compress(self._parameters, gather(own).any(0).tolist()))
 
     def _iterate_optimizer_entries(self, optimizer: Optimizer) -> Iterator[tuple[str, Entry]]:
         for index, group in enumerate(optimizer.param_groups):
