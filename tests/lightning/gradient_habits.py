@@ -92,6 +92,16 @@ def send_bucket(job):
     job.add_hooks(lambda parameter: dist.all_reduce(bucket) if parameter is job.trunk.bias else None)
 
 
+def send_bucket_from_one_hook(job):
+    job.trunk.bias.register_hook(lambda _: dist.all_reduce(torch.zeros(len(flatten_parameters(job)))))
+
+
+def send_bucket_of_head(job):
+    """The trunk's weight is larger than the bucket."""
+    job.head.bias.register_hook(lambda _: None)
+    job.head.weight.register_hook(lambda _: dist.all_reduce(torch.zeros(len(flatten_parameters(job.head)))))
+
+
 def send_from_node(job):
     job.node = get_gradient_edge(job.trunk.weight).node
     job.node.register_hook(lambda *_: dist.all_reduce(job.trunk.weight.grad.clone()))
@@ -156,6 +166,11 @@ def log_and_clip(job):
         parameter.grad.clamp_(-0.05, 0.05)
 
     job.add_hooks(log_gradient)
+
+
+def log_one_bias(job):
+    """The histogram is larger than the only gradient with a hook."""
+    job.head.bias.register_hook(lambda gradient: dist.all_reduce(gradient.histc(10)))
 
 
 def clip_in_compiled_hook(job):

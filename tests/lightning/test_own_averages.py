@@ -47,6 +47,8 @@ def test_equal_gradients_keep_training_and_get_no_all_clear(case):
         (habits.start_sums, "step 1: a gradient hook of .* sends"),
         (habits.start_functional_sums, "step 1: a gradient hook of .* sends"),
         (habits.send_bucket, "step 1: a gradient hook of trunk.bias sends"),
+        (habits.send_bucket_from_one_hook, "step 1: a gradient hook of trunk.bias sends"),
+        (habits.send_bucket_of_head, "step 1: a gradient hook of head.weight sends"),
         (habits.send_from_node, "step 1: a gradient hook of trunk.weight sends"),
         (habits.average_trunk_in_hook, "step 1: a gradient hook of trunk.weight sends"),
         (habits.step_through_data, "step 1: a gradient hook of .* changes"),
@@ -66,6 +68,7 @@ def test_a_refusal_names_the_parameter_and_its_fault(habit, refusal):
     ("habit", "identical"),
     [
         (habits.log_and_clip, ""),
+        (habits.log_one_bias, ""),
         (habits.clamp_without_effect, ""),
         (habits.clip_in_compiled_hook, ""),
         (habits.regress_from_below, ""),

@@ -108,8 +108,14 @@ class HookWatch:
         messages = [(name, sent) for name in sizes for sent in self._sent_sizes[name]]
         # A norm or a histogram has one size for all parameters, which may happen to be that of a small one.
         summaries = {0, 1} | {sent for name, sent in messages if sent < sizes[name]}
-        largest = max(sizes.values(), default=0)
-        return [name for name, sent in messages if sent not in summaries and (sent == sizes[name] or sent >= largest)]
+        # A bucket joins the hooked gradients, or holds any other. Statistics may be larger than a hooked bias.
+        buckets = range(max(sizes.values(), default=0), sum(sizes.values()) + 1)
+        largest = max((p.numel() for p in self._parameters.values() if p.requires_grad), default=0)
+        return [
+            name
+            for name, sent in messages
+            if sent not in summaries and (sent == sizes[name] or sent in buckets or sent >= largest)
+        ]
 
 
 class _WatchedHook(partial[Any]):
