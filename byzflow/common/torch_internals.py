@@ -237,6 +237,11 @@ def register_first_hook(tensor: Any, hook: Callable[[Tensor], None]) -> Any:
     return handle
 
 
+def has_tensor_hooks(parameter: Any) -> bool:
+    """Return whether a parameter has hooks that may change its gradient before DDP reads it."""
+    return bool(parameter._backward_hooks or parameter._post_accumulate_grad_hooks)
+
+
 def list_gradient_hooks(parameter: Any) -> list[dict[int, Any]]:
     """Return the tables of the hooks that get a parameter's gradient: its own, and those of the node that adds it."""
     if not parameter.requires_grad:

@@ -177,6 +177,12 @@ def clip_in_compiled_hook(job):
     job.add_hooks(torch.compile(lambda parameter: parameter.grad.clamp_(-0.05, 0.05), backend="eager", fullgraph=True))
 
 
+def clip_and_decay(job):
+    """Each rank has only the first class, so all of the head's bias is clipped alike, and then gets magnitudes."""
+    job.compute_loss = lambda features, y: cross_entropy(job.head(features), 0 * y)
+    job.add_hooks(lambda parameter: parameter.grad.clamp_(-0.01, 0.01).add_(parameter.detach(), alpha=0.01))
+
+
 def clamp_without_effect(job):
     job.add_hooks(lambda parameter: parameter.data.clamp_(-100, 100))
 

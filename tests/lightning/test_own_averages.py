@@ -83,6 +83,13 @@ def test_healthy_habits_train_as_in_plain_ddp(entry, habit, identical):
     assert "".join(re.findall(r"The gradients of (.*) were identical", verdict)) == identical
 
 
+def test_a_bias_that_a_hook_clips_alike_on_all_ranks_is_no_own_average():
+    _, expected = call_on_ranks(RANKS, habits.train, "plain", habits.clip_and_decay)
+    verdict, weights = call_on_ranks(RANKS, habits.train, "RobustReducer", habits.clip_and_decay)
+    assert re.search(r"head\.bias were identical", verdict)
+    torch.testing.assert_close(weights, expected)
+
+
 def test_replicas_are_equal_if_each_rank_steps_its_own_share():
     verdict = call_on_ranks(RANKS, habits.step_own_share)
     assert "none of 3 ranks stood out" in verdict

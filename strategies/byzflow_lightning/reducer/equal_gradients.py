@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from byzflow.common.text.name_lists import join_names
-from byzflow.common.torch_internals import register_first_hook
+from byzflow.common.torch_internals import has_tensor_hooks, register_first_hook
 from byzflow.errors import SpecError
 from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_lightning.reducer.exchange.reduction import OwnGradients
@@ -27,8 +27,8 @@ MAX_KEPT_SIZE = 1 << 12  # coordinates; the parts of a larger gradient do not ad
 CHECKSUM_MODULUS = 2**53 - 111  # a prime that float64 holds
 NOTHING_COMPARED = "Their gradients were identical, so nothing could be compared."
 ALWAYS_IDENTICAL = (
-    "The gradients of {} were identical on all ranks in each check, so a faulty rank can reach them through the "
-    "program's own collectives."
+    "The gradients of {} were identical on all ranks in each check, so a faulty rank can reach them if the program "
+    "computes them with its own collectives."
 )
 ALREADY_AVERAGED = (
     "the program has already averaged the ranks' gradients of {}, so a faulty rank would reach the model: remove its "
@@ -119,7 +119,10 @@ class EqualGradients:
 
     def _watch_parameter(self, key: Key, parameter: Tensor | None) -> None:
         self._watched[key] = None
-        if parameter is not None and parameter.requires_grad:
+        if parameter is None or not parameter.requires_grad:
+            return
+        # A hook that clips can give a bias the same gradient on all ranks. `gradient_hooks` sees one that sends it.
+        if parameter.ndim > 1 or not has_tensor_hooks(parameter):
             self._watched[key] = register_first_hook(parameter, partial(self._add_gradient, key, parameter.shape))
 
     def _stop_watching(self, keys: Iterable[Key]) -> None:
