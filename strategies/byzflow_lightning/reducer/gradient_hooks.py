@@ -13,8 +13,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from byzflow.aggregation.validation.batches import list_tensors
 from byzflow.common import torch_internals
 from byzflow.errors import SpecError
+from byzflow_lightning.reducer.buffers.buffer_copies import is_dense
 from byzflow_lightning.reducer.equal_gradients import CHECK_EVERY, CHECKS_IN_A_ROW
 from byzflow_lightning.reducer.gathers import gather_on_host
 from byzflow_lightning.reducer.program_collectives import FUNCTIONAL_PREFIXES
@@ -57,7 +59,7 @@ class HookWatch:
     def _wrap_hooks(self) -> None:
         disable: Any = torch.compiler.disable  # a compiled step may call `backward`
         for name, parameter in self._parameters.items():
-            if _is_plain(parameter):
+            if is_dense(parameter):
                 self._storages[parameter.untyped_storage().data_ptr()].append(parameter)
             for table in torch_internals.list_gradient_hooks(parameter):
                 for key, hook in list(table.items()):
@@ -138,7 +140,7 @@ class _Operations(torch_internals.DispatchMode):  # type: ignore[no-untyped-call
         self.writes_parameter = False
 
     def keep_checksum(self, parameter: Tensor) -> None:
-        if _is_plain(parameter) and parameter not in self.checksums:
+        if is_dense(parameter) and parameter not in self.checksums:
             self.checksums[parameter] = _compute_checksum(parameter)
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -147,24 +149,13 @@ class _Operations(torch_internals.DispatchMode):  # type: ignore[no-untyped-call
         arguments = dict(zip(argument_names, args, strict=False)) | kwargs
         if "c10d" in operator.namespace and name.lstrip("_").startswith(FUNCTIONAL_PREFIXES):
             inputs = [value for key, value in arguments.items() if not key.startswith("out")]
-            self._sent_sizes.add(sum(tensor.numel() for tensor in _list_tensors(inputs)))
-        for tensor in _list_tensors([arguments.get(key) for key in written]):
-            if _is_plain(tensor):
+            self._sent_sizes.add(sum(tensor.numel() for tensor in list_tensors(inputs)))
+        for tensor in list_tensors([arguments.get(key) for key in written]):
+            if is_dense(tensor):
                 for parameter in self._storages.get(tensor.untyped_storage().data_ptr(), ()):
                     self.writes_parameter = True
                     self.keep_checksum(parameter)
         return operator(*args, **kwargs)
-
-
-def _list_tensors(value: Any) -> list[Tensor]:
-    if isinstance(value, list | tuple):
-        return [tensor for part in value for tensor in _list_tensors(part)]
-    return [value] if isinstance(value, Tensor) else []
-
-
-def _is_plain(tensor: Tensor) -> bool:
-    """Return whether a tensor has memory of its own, unlike a sparse one or a wrapper of quantized weights."""
-    return type(tensor) in (Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
 
 
 def _compute_checksum(parameter: Tensor) -> Tensor:
