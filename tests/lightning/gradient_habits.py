@@ -92,6 +92,16 @@ def send_bucket(job):
     job.add_hooks(lambda parameter: dist.all_reduce(bucket) if parameter is job.trunk.bias else None)
 
 
+def send_bucket_from_one_hook(job):
+    job.trunk.bias.register_hook(lambda _: dist.all_reduce(torch.zeros(len(flatten_parameters(job)))))
+
+
+def send_bucket_of_head(job):
+    """The trunk's weight is larger than the bucket."""
+    job.head.bias.register_hook(lambda _: None)
+    job.head.weight.register_hook(lambda _: dist.all_reduce(torch.zeros(len(flatten_parameters(job.head)))))
+
+
 def send_from_node(job):
     job.node = get_gradient_edge(job.trunk.weight).node
     job.node.register_hook(lambda *_: dist.all_reduce(job.trunk.weight.grad.clone()))
@@ -158,8 +168,19 @@ def log_and_clip(job):
     job.add_hooks(log_gradient)
 
 
+def log_one_bias(job):
+    """The histogram is larger than the only gradient with a hook."""
+    job.head.bias.register_hook(lambda gradient: dist.all_reduce(gradient.histc(10)))
+
+
 def clip_in_compiled_hook(job):
     job.add_hooks(torch.compile(lambda parameter: parameter.grad.clamp_(-0.05, 0.05), backend="eager", fullgraph=True))
+
+
+def clip_and_decay(job):
+    """Each rank has only the first class, so all of the head's bias is clipped alike, and then gets magnitudes."""
+    job.compute_loss = lambda features, y: cross_entropy(job.head(features), 0 * y)
+    job.add_hooks(lambda parameter: parameter.grad.clamp_(-0.01, 0.01).add_(parameter.detach(), alpha=0.01))
 
 
 def clamp_without_effect(job):
@@ -236,6 +257,22 @@ def watch_changed_replica(factor):
         model.zero_grad()
         model(*batch).backward()
     return list(watch.suspects())
+
+
+def step_own_share():
+    """Return the verdict if each rank has an optimizer for some parameters, and broadcasts them."""
+    job, reducer = Job(None), RobustReducer()
+    model = DistributedDataParallel(job)
+    reducer.attach(model)
+    optimizer = torch.optim.Adam(list(job.parameters())[get_rank() :: RANKS])
+    for batch in job.batches:
+        model(*batch).backward()
+        optimizer.step()
+        model.zero_grad()
+        for index, parameter in enumerate(job.parameters()):
+            dist.broadcast(parameter.data, index % RANKS)
+    reducer.compare_replicas()
+    return str(byzflow.make_verdict(reducer)) if get_rank() == 0 else ""
 
 
 class Branches(nn.Module):

@@ -47,6 +47,8 @@ def test_equal_gradients_keep_training_and_get_no_all_clear(case):
         (habits.start_sums, "step 1: a gradient hook of .* sends"),
         (habits.start_functional_sums, "step 1: a gradient hook of .* sends"),
         (habits.send_bucket, "step 1: a gradient hook of trunk.bias sends"),
+        (habits.send_bucket_from_one_hook, "step 1: a gradient hook of trunk.bias sends"),
+        (habits.send_bucket_of_head, "step 1: a gradient hook of head.weight sends"),
         (habits.send_from_node, "step 1: a gradient hook of trunk.weight sends"),
         (habits.average_trunk_in_hook, "step 1: a gradient hook of trunk.weight sends"),
         (habits.step_through_data, "step 1: a gradient hook of .* changes"),
@@ -66,6 +68,7 @@ def test_a_refusal_names_the_parameter_and_its_fault(habit, refusal):
     ("habit", "identical"),
     [
         (habits.log_and_clip, ""),
+        (habits.log_one_bias, ""),
         (habits.clamp_without_effect, ""),
         (habits.clip_in_compiled_hook, ""),
         (habits.regress_from_below, ""),
@@ -78,6 +81,19 @@ def test_healthy_habits_train_as_in_plain_ddp(entry, habit, identical):
     torch.testing.assert_close(weights, expected)
     assert "none of 3 ranks stood out" in verdict
     assert "".join(re.findall(r"The gradients of (.*) were identical", verdict)) == identical
+
+
+def test_a_bias_that_a_hook_clips_alike_on_all_ranks_is_no_own_average():
+    _, expected = call_on_ranks(RANKS, habits.train, "plain", habits.clip_and_decay)
+    verdict, weights = call_on_ranks(RANKS, habits.train, "RobustReducer", habits.clip_and_decay)
+    assert re.search(r"head\.bias were identical", verdict)
+    torch.testing.assert_close(weights, expected)
+
+
+def test_replicas_are_equal_if_each_rank_steps_its_own_share():
+    verdict = call_on_ranks(RANKS, habits.step_own_share)
+    assert "none of 3 ranks stood out" in verdict
+    assert "differ" not in verdict
 
 
 def test_a_watch_names_no_rank_for_rounding():
