@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from statistics import median_low
 from typing import ClassVar, NamedTuple, Self
 
 import numpy as np
@@ -226,7 +227,8 @@ def estimate_work(sizes: Floats, squares: Floats) -> Floats:
     """Return how many times longer than that of a median site each update may be, (n,): 1 to the ratio of their sizes.
 
     Norms grow with the size if sites train for an epoch, and do not if they take equally many steps. So the exponent is
-    measured: it is the lower median over the sites that are clearly larger or smaller than the median site.
+    measured: it is the lower median over the sites that are clearly larger or smaller than the median site. Small
+    sites often have equally many batches, so the same median over the larger sites alone replaces a lower one.
     """
     log_ratios = np.log(sizes) - np.median(np.log(sizes))
     is_usable = np.isfinite(squares) & (squares > TINY)
@@ -235,6 +237,7 @@ def estimate_work(sizes: Floats, squares: Floats) -> Floats:
         return np.ones(len(sizes))
     log_norms = np.log(squares) / 2
     slopes = (log_norms[is_telling] - np.median(log_norms[is_usable])) / log_ratios[is_telling]
-    exponent = np.clip(np.sort(slopes)[(len(slopes) - 1) // 2], 0, 1)
+    large_slopes = slopes[log_ratios[is_telling] > 0].tolist()
+    exponent = np.clip(max(median_low(slopes.tolist()), median_low(large_slopes or [0.0])), 0, 1)
     work: Floats = np.exp(exponent * np.maximum(log_ratios, 0))
     return work

@@ -44,7 +44,10 @@ class AutoReferenceWithValidation(DriftDampingMixin, VettedMeanReference):
 class AutoReferenceWithoutF(AutoReferenceWithValidation):
     """A round without a majority is written for equal sizes, and without trust."""
 
+    memory = (*AutoReferenceWithValidation.memory, "passed_trials")
     max_measured = 21
+    is_outvoted = False
+    restorations = 0
     limits = ()
 
     def aggregate(self, updates, loss=None):
@@ -63,7 +66,34 @@ class AutoReferenceWithoutF(AutoReferenceWithValidation):
         return super().compute_damping() * (np.arange(self.n) < len(self.present))
 
     def finalize_weights(self, factors):
-        return self.stretch_weights(super().finalize_weights(factors), factors)
+        weights = self.stretch_weights(super().finalize_weights(factors), factors)
+        is_stalled = self.loss_before - self.loss(weights) < 0.01 * self.loss_before
+        return self.restore_shares(weights) if is_stalled and not self.is_outvoted else weights
+
+    def restore_shares(self, weights):
+        examples = self.pad_rows([self.sizes[sender] if self.sizes else 1 for sender in self.present])
+        shares = examples / examples.sum()
+        lengths = shares * norm(self.raw, axis=1)
+        for row in sorted(self.measured, key=lambda row: -lengths[row]):
+            if lengths[row] <= 1.5 * self.find_robust_maximum(lengths):
+                self.passed_trials[row] = 0
+                continue
+            widening = 36 * self.declared[row] / (self.min_votes + self.absent_votes) / shares[row]
+            limits = [np.multiply(widening, self.find_clipping_limits(array)) for array in self.arrays]
+            term = np.hstack([clip_array(array, *own)[row] for array, own in zip(self.arrays, limits, strict=True)])
+            loss = self.loss(weights)
+            usual_term = self.terms[row].copy()
+            self.terms[row] = term * self.work[row]
+            trial = np.where(np.arange(self.n) == row, shares, weights)
+            has_passed = loss - self.loss(trial) > abs(self.loss_before - loss) + 0.002 * loss
+            self.passed_trials[row] = self.passed_trials[row] + 1 if has_passed else 0
+            if self.passed_trials[row] >= 3:
+                weights = trial
+                self.is_harmful[row] = False
+                self.restorations += 1
+            else:
+                self.terms[row] = usual_term
+        return weights
 
     def stretch_weights(self, weights, factors):
         examples = self.sizes or dict.fromkeys(self.present, 1)

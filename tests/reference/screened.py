@@ -40,9 +40,9 @@ class ScreenedMeanReference:
         raw = self.raw = np.hstack(arrays)
 
         self.count_votes(raw, updates)
-        arrays = [array / self.work[:, None] for array in arrays]
+        arrays = self.arrays = [array / self.work[:, None] for array in arrays]
         clipped = np.hstack([self.clip_norms_and_entries(array) for array in arrays])
-        self.terms = np.where(self.is_trusted[:, None], raw, clipped * self.work[:, None])
+        self.terms = np.where(self.is_trusted[:, None], self.limit_trusted(raw), clipped * self.work[:, None])
         self.coordinates = self.choose_coordinates(arrays)
         self.sample = clipped[:, self.coordinates]
 
@@ -50,12 +50,19 @@ class ScreenedMeanReference:
         self.measure_agreement()
         self.exclude_opposed(np.hstack(arrays))
         factors, is_excluded, is_strong = self.decide_exclusions(loss)
+        weights = self.finalize_weights(factors)
+        is_excluded = is_excluded & (weights == 0)  # a restored share ends an exclusion
         self.save_memory()
 
-        weights = self.finalize_weights(factors)
         unclipped = np.where(raw.any(1), divide_safely((self.terms * raw).sum(1), (raw * raw).sum(1)), 1)
         excluded = {sender: bool(is_strong[row]) for row, sender in enumerate(self.present) if is_excluded[row]}
         return RoundResult(weights @ self.terms, dict(zip(self.present, weights * unclipped, strict=False)), excluded)
+
+    def limit_trusted(self, raw):
+        if not isinstance(self.trusted, dict):
+            return raw
+        limits = self.pad_rows([self.trusted.get(sender, 0) for sender in self.present])
+        return raw * np.minimum(divide_safely(limits, norm(raw, axis=1)), 1)[:, None]
 
     def decide_exclusions(self, loss):
         """Return the factor of each vote, who is excluded, and against whom the evidence is strong."""
@@ -80,7 +87,8 @@ class ScreenedMeanReference:
         exponent = 0  # with which the norm grows with the size
         if differs.any():
             slopes = (np.log(lengths[differs]) - np.median(np.log(lengths[lengths > 0]))) / log_sizes[differs]
-            exponent = np.quantile(slopes, 0.5, method="lower").clip(0, 1)
+            groups = [group for group in (slopes, slopes[log_sizes[differs] > 0]) if len(group)]
+            exponent = max(np.quantile(group, 0.5, method="lower") for group in groups).clip(0, 1)
         self.work = np.exp(exponent * np.maximum(log_sizes, 0))
         self.votes = votes * np.where(self.is_trusted, 1, self.compute_cap_factors(lengths / self.work, 20) ** 2)
 

@@ -16,7 +16,13 @@ from tests.reference.auto import (
     SampledAutoReference,
 )
 from tests.reference.screened import ScreenedMeanReference
-from tests.reference.trainings import LinearFederation, RampScenario, TrainingSetup, assert_rounds_match_reference
+from tests.reference.trainings import (
+    LinearFederation,
+    NewDataScenario,
+    RampScenario,
+    TrainingSetup,
+    assert_rounds_match_reference,
+)
 from tests.reference.vetted import VettedMeanReference
 
 RULES = {
@@ -30,6 +36,7 @@ COMMON_TRAININGS = [
     TrainingSetup("labels"),
     TrainingSetup("sign", has_sizes=True, dropout=0.3),
     TrainingSetup("scale", has_trust=True),
+    TrainingSetup("scale", trusted_norm=0.7, has_sizes=True, max_work=2.0),
     TrainingSetup("spike", features=300, rounds=12),
     TrainingSetup("push", n=9, f=4, dropout=0.1),
     TrainingSetup("push", n=24, f=10, rounds=8),
@@ -42,6 +49,13 @@ COMMON_TRAININGS = [
 GROUP_TRAININGS = [
     RampScenario(0.001, faulty=faulty, n=n, is_group=True, rounds=4)
     for faulty, n in [(2, 5), (2, 6), (3, 6), (4, 11), (4, 7)]
+]
+NEW_DATA_TRAININGS = [
+    NewDataScenario(lapse=7),
+    NewDataScenario(usual_gain=0.0087, growth=2.0, rounds=14),
+    NewDataScenario(usual_gain=0.0105, growth=2.5, new_sites=2, rounds=12),
+    NewDataScenario(new_sites=2, absent=1, sizes={client: 100 * 1.3**client for client in range(7)}),
+    NewDataScenario(new_sites=2, floor=2.0, trusted={6: 0.004}),
 ]
 # In each of these, a threshold decides that the common trainings do not reach.
 TRAININGS_BY_RULE = {
@@ -58,6 +72,7 @@ TRAININGS_BY_RULE = {
     ],
     "auto, without f": [
         *GROUP_TRAININGS,
+        *NEW_DATA_TRAININGS,
         TrainingSetup(n=5, lr=0.003, max_work=18.0),
         TrainingSetup(n=5, lr=0.001, max_work=40.0, rounds=6),
         TrainingSetup("sign", f=3, lr=0.1, max_work=5.0, dropout=0.5, keeps_majority=False),
@@ -88,6 +103,7 @@ QUICK_CASES = [
     ("auto", TrainingSetup("push", n=9, f=4, alpha=100.0, lr=0.05, has_sizes=True, dropout=0.3, rounds=12)),
     ("auto", TrainingSetup("sign", alpha=100.0, lr=0.1, batch_size=64, dropout=0.3)),
     ("auto", TrainingSetup("scale", has_trust=True, has_sizes=True, rounds=10)),
+    ("auto", TrainingSetup("scale", trusted_norm=0.7, has_sizes=True, max_work=2.0, rounds=6)),
     ("auto", TrainingSetup("spike", features=300, rounds=8)),
     ("auto", TrainingSetup("push", n=110, f=20, rounds=2)),
     ("auto, validated", TrainingSetup("labels", n=5, f=1, lr=0.05, rounds=20, separation=0.4, seed=1)),
@@ -109,7 +125,7 @@ MODULES = {
     "screened": ("notation", "updates", "directions", "outliers"),
     "vetted": ("validation", "effects", "exclude", "group", "evidence"),
     "auto": ("drift",),
-    "auto, without f": ("stretch",),
+    "auto, without f": ("stretch", "restore"),
 }
 COLUMN_INDICES = {"SCORE", "EXCLUDED_ROUNDS", "IS_STRONG", "CAUSE", "AGREEMENT", "UNUSED", "COLUMNS"}
 NOT_VARIED = {"TINY", "MAX_CHANGE", "MIN_SCORE", "REPORT_DECAY", *COLUMN_INDICES}  # the first two stand for 0 and Inf
@@ -134,12 +150,30 @@ def list_thresholds():
 
 def assert_rule_matches_reference(rule, training):
     spec, reference, validates = RULES[rule]
-    assert_rounds_match_reference(spec, reference, training, validates)
+    return assert_rounds_match_reference(spec, reference, training, validates)
 
 
 @pytest.mark.parametrize(("rule", "training"), QUICK_CASES)
 def test_each_branch_equals_the_reference(rule, training):
     assert_rule_matches_reference(rule, training)
+
+
+@pytest.mark.parametrize("training", [NEW_DATA_TRAININGS[0], *NEW_DATA_TRAININGS[3:]])
+def test_restored_shares_equal_the_reference(training):
+    assert assert_rule_matches_reference("auto, without f", training).restorations
+
+
+def test_restored_shares_equal_the_reference_in_sampled_rounds():
+    sites = NewDataScenario(n=9, new_sites=2, trusted={8: 0.02}, sizes=dict.fromkeys(range(9), 1))
+    options = {"sizes": sites.sizes, "trusted_nodes": sites.trusted}
+    server = byzflow.RobustServer(server_loss=lambda arrays: sites.compute_loss(np.concatenate(arrays)), **options)
+    reference = SampledAutoReference(3, *options.values())
+    for round in range(sites.rounds):
+        updates = sites.collect_updates(round)
+        updates = {client: updates[client] for client in np.random.default_rng(round).permutation(9)[:7].tolist()}
+        expected = reference.aggregate(updates, sites.compute_loss)
+        assert np.allclose(np.concatenate(server.aggregate(updates, start=0).value), expected.step, 0, 1e-9), round
+    assert reference.restorations
 
 
 @pytest.mark.sweep(quick=0, ci=40)
@@ -155,6 +189,7 @@ def test_each_round_equals_the_reference(rule, training):
         (TrainingSetup("sign", n=10, f=4, rounds=40), 5),
         (TrainingSetup("scale", n=10, f=4, rounds=40, has_sizes=True), 3),
         (TrainingSetup("scale", n=9, f=4, lr=2.0, has_trust=True), 4),
+        (TrainingSetup("scale", n=9, f=4, lr=2.0, trusted_norm=2.0), 4),
         (TrainingSetup("scale", n=61, f=30, lr=30.0, rounds=10), 23),
     ],
 )

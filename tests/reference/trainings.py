@@ -30,6 +30,7 @@ class TrainingSetup:
     dropout: float = 0.0
     has_sizes: bool = False
     has_trust: bool = False
+    trusted_norm: float | None = None
     start: float = 0.0
     """With 1, the first model is the best one, as in fine-tuning."""
     has_other_objective: bool = False
@@ -54,6 +55,8 @@ class LinearFederation:
         self.model = training.start * np.append(self.centres.T, np.zeros(CLASSES))
         self.sizes = {client: 100 * 1.3**client for client in range(training.n)} if training.has_sizes else None
         self.trusted = [training.n - 1] if training.has_trust else []
+        if training.trusted_norm:
+            self.trusted = {training.n - 1: training.trusted_norm}
         self.push = self.random.choice([-1, 1], len(self.model))
 
     def draw_samples(self, shares, count):
@@ -133,9 +136,44 @@ class RampScenario:
         return 1 + self.slope * step[0] + self.curvature * step[1:].var()
 
 
+@dataclass
+class NewDataScenario:
+    """Scripted rounds in which the others have nearly converged, and the last clients have new data.
+
+    The loss has the same gap to the best model in each round. The others close `usual_gain` of it, and each new site
+    would close its own tenth. Its update grows from the usual norm to far beyond the limit of a restored term.
+    """
+
+    usual_gain: float = 0.0
+    growth: float = 1.5
+    floor: float = 0.0
+    new_sites: int = 1
+    lapse: int = -1
+    """The round in which the updates of the new sites are useless."""
+    absent: int = 0
+    n: int = 7
+    f: int = 3
+    rounds: int = 16
+    sizes: dict | None = None
+    trusted: dict | tuple = ()
+    lr, model = 1.0, 0.0
+
+    def collect_updates(self, round):
+        updates = np.random.default_rng(round).normal(0, 1e-4, (self.n, 200))
+        updates[:, :100] += self.usual_gain
+        for site in range(1, self.new_sites + 1):
+            sign = -1 if round == self.lapse else 1
+            updates[-site, -20 * site :][:20] += sign * 1e-3 * self.growth**round * 1.1**site
+        replies = {client: np.split(update, [50]) for client, update in enumerate(updates)}
+        return replies | dict.fromkeys(range(self.absent))
+
+    def compute_loss(self, step):
+        return self.floor + np.square(1 - step[:100]).mean() + np.square(0.02 - step[100:]).mean() / 4e-4
+
+
 def assert_rounds_match_reference(spec, make_reference, training, validates):
     """Assert that each round has the reference's result, weights and exclusions."""
-    federation = replace(training) if isinstance(training, RampScenario) else LinearFederation(training)
+    federation = LinearFederation(training) if isinstance(training, TrainingSetup) else replace(training)
     loss = (lambda arrays: federation.compute_loss(np.concatenate(arrays))) if validates else None
     options = {"sizes": federation.sizes, "trusted_nodes": federation.trusted, "server_loss": loss}
     server = byzflow.RobustServer(spec, training.f, **options)
@@ -154,6 +192,7 @@ def assert_rounds_match_reference(spec, make_reference, training, validates):
         assert bool(report.warning) == reference.doubts_loss, round
         assert_scores_match_reference(server._receiver.state, reference)
         federation.model = federation.model + expected.step
+    return reference
 
 
 def assert_scores_match_reference(state, reference):
@@ -163,6 +202,7 @@ def assert_scores_match_reference(state, reference):
         scores = {"score": state["sender_evidence"][sender][0]} if memory else {}
         if is_vetted:
             scores |= {name: state[key].get(sender) or 0 for key, name in VETTED_SCORES.items()}
+            scores["passed_trials"] = state.get("passed_trials", {}).get(sender) or 0
         for name, score in scores.items():
             assert abs(float(score) - memory.get(name, 0)) < 1e-5, (name, sender)
     if is_vetted:

@@ -69,6 +69,7 @@ class AdaptiveMean(AdaptiveState, ServerRule):
         declared_sizes: Tensor | None = None,
         absent_size: float = 0.0,
         trusted: Tensor | None = None,
+        trusted_norms: Tensor | None = None,
         reported_examples: Tensor | None = None,
         statistics_norms: Tensor | None = None,
         model_norm: float = 0.0,
@@ -80,12 +81,11 @@ class AdaptiveMean(AdaptiveState, ServerRule):
         """Run the steps, and return the weighted sum of the clipped updates, which the engine computes."""
         last_f = state.raised_f or 0
         state.raised_f = state.latest_stretch = None
+        facts = sample_weights, declared_sizes, absent_size, trusted, trusted_norms, reported_examples, neutral_votes
         if are_partial:  # the shared arrays of the last round have shown its f
             rule = replace(self, f=max(self.f, min(last_f, (arrays.n - 1) // 2)))
-            return average_own_arrays(rule, arrays, sample_weights, declared_sizes, trusted, state, heads, refuse_heads)
-        updates = Updates(
-            self, arrays, sample_weights, declared_sizes, absent_size, trusted, reported_examples, neutral_votes
-        )
+            return average_own_arrays(Updates(rule, arrays, *facts), state, heads, refuse_heads)
+        updates = Updates(self, arrays, *facts)
 
         updates, is_gross = raise_f_under_gross_faults(updates, model_norm, state, statistics_norms, state.last_step)
         state.is_gross[:] = is_gross

@@ -56,7 +56,7 @@ class ScreenedMean(ServerRule):
     a large declared size is excluded only on stronger evidence.
 
     An update that `trusted` marks is never clipped, lowered or excluded, and counts as the smallest in step 1. The
-    bound then holds only for the others' part of the result.
+    bound then holds only for the others' part of the result. `trusted_norms` limit the L2 norm of each such update.
     """
 
     name: ClassVar[str] = "screened_mean"
@@ -80,14 +80,15 @@ class ScreenedMean(ServerRule):
         declared_sizes: Tensor | None = None,
         absent_size: float = 0.0,
         trusted: Tensor | None = None,
+        trusted_norms: Tensor | None = None,
         are_partial: bool = False,
         heads: Collection[str] | None = None,
         refuse_heads: RefuseHeads | None = None,
     ) -> ClippedSum:
         """Run the steps, and return the weighted sum of the clipped updates, which the engine computes."""
+        updates = Updates(self, arrays, sample_weights, declared_sizes, absent_size, trusted, trusted_norms)
         if are_partial:
-            return average_own_arrays(self, arrays, sample_weights, declared_sizes, trusted, state, heads, refuse_heads)
-        updates = Updates(self, arrays, sample_weights, declared_sizes, absent_size, trusted)
+            return average_own_arrays(updates, state, heads, refuse_heads)
 
         clipping = clip_arrays(updates, self.own_arrays, state, heads, refuse_heads)
         directions = compare_directions(updates, clipping, self.readmission, state)

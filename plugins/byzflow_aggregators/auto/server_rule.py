@@ -7,17 +7,16 @@ from dataclasses import dataclass
 from typing import ClassVar, Self
 
 import numpy as np
-from torch import Tensor
 
 from byzflow.bounds import Bounds
 from byzflow.errors import SpecError
-from byzflow.operators import Operator, faults
-from byzflow.passes import ArrayPasses, ClippedSum, ScreenedMixing
+from byzflow.operators import faults
+from byzflow.passes import ClippedSum, ScreenedMixing
 from byzflow_aggregators.auto.steps.directions import COLUMNS, EXCLUDED_ROUNDS
 from byzflow_aggregators.auto.steps.drift import DriftState
 from byzflow_aggregators.auto.steps.notation import MAX_NORM_RATIO, TINY, resize_table
 from byzflow_aggregators.auto.steps.own_arrays import OwnClipping, OwnerState, RefuseHeads, clip_own_arrays
-from byzflow_aggregators.clamped_mean import compute_shares
+from byzflow_aggregators.auto.steps.updates import Updates, scale_trusted
 
 
 class ServerState(OwnerState, DriftState):
@@ -30,7 +29,7 @@ class ServerState(OwnerState, DriftState):
 
 @dataclass(frozen=True)
 class ServerRule(ServerState, ScreenedMixing):
-    per_row: ClassVar[tuple[str, ...]] = ("declared_sizes", "trusted")
+    per_row: ClassVar[tuple[str, ...]] = ("declared_sizes", "trusted", "trusted_norms")
     f: int = faults()
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
@@ -43,26 +42,20 @@ class ServerRule(ServerState, ScreenedMixing):
 
 
 def average_own_arrays(
-    rule: Operator,
-    arrays: ArrayPasses,
-    sample_weights: Tensor | None,
-    declared_sizes: Tensor | None,
-    trusted: Tensor | None,
-    state: ServerState,
-    heads: Collection[str] | None,
-    refuse_heads: RefuseHeads | None,
+    updates: Updates, state: ServerState, heads: Collection[str] | None, refuse_heads: RefuseHeads | None
 ) -> ClippedSum:
     """Return the mean of each own array over its owners, and zero for all other arrays. It judges nobody."""
-    votes, _ = compute_shares(rule, arrays.n, sample_weights, declared_sizes)
-    is_trusted = np.zeros(arrays.n, bool) if trusted is None else trusted.numpy() > 0
-    usual = OwnClipping.from_norms(arrays.norms, rule.declared, is_trusted)
+    arrays = updates.arrays
+    is_trusted = np.zeros(arrays.n, bool) if updates.trusted is None else updates.trusted.numpy() > 0
+    usual = OwnClipping.from_norms(arrays.norms, updates.f, is_trusted)
     scales, limits, is_own = clip_own_arrays(
-        arrays, arrays.norms, usual, rule.declared, is_trusted, state, heads, refuse_heads
+        arrays, arrays.norms, usual, updates.f, is_trusted, state, heads, refuse_heads
     )
     evidence = resize_table(state.sender_evidence, COLUMNS)
     is_counted = is_own & (evidence[:, EXCLUDED_ROUNDS] == 0)
     is_counted |= is_trusted & (arrays.norms.l2 > 0) & is_own.any(1, keepdims=True)
-    shares = votes * is_counted
+    shares = updates.full_votes * is_counted
     shares /= np.maximum(shares.sum(1, keepdims=True), TINY)
     limits = np.where(is_trusted, np.inf, shares * limits)
-    return ClippedSum(shares * np.where(is_trusted, 1, scales), limits, np.ones(arrays.n))
+    scales = np.where(is_trusted, scale_trusted(updates.squares, updates.trusted_norms), scales)
+    return ClippedSum(shares * scales, limits, np.ones(arrays.n))

@@ -26,10 +26,10 @@ from byzflow_aggregators.auto.steps.gross_faults import RaisedState, count_minor
 from byzflow_aggregators.auto.steps.group import find_useless_group
 from byzflow_aggregators.auto.steps.notation import MAX_NORM_RATIO
 from byzflow_aggregators.auto.steps.own_arrays import RefuseHeads
+from byzflow_aggregators.auto.steps.restore import MAX_RESTORATION, RestoreState, restore_shares
 from byzflow_aggregators.auto.steps.sampled_rounds import Population, SampleState, judge_sample
 from byzflow_aggregators.auto.steps.stretch import (
     MAX_STRETCH,
-    StretchState,
     choose_stretch,
     make_stretched_sum,
     step_without_majority,
@@ -40,7 +40,7 @@ from byzflow_aggregators.auto.steps.validation import Validation
 from byzflow_aggregators.loss_selection import MapLosses, ServerLoss, require_server_loss
 
 
-class VettedState(ServerState, RaisedState, EvidenceState, SampleState, StretchState):
+class VettedState(ServerState, RaisedState, EvidenceState, SampleState, RestoreState):
     """The state of all its steps."""
 
 
@@ -62,6 +62,8 @@ class VettedMean(VettedState, ServerRule):
     8. With `stretch=true`, the result gets the norm of FedAvg's step, up to six times its own, if its loss is then
        clearly lower. `reported_examples` are FedAvg's weights, and change no client's share. At most f updates are
        clipped by the limits of the last round that had more, and used if they lower the loss.
+    9. With `restore=true`, a long update gets its term of FedAvg while the result lowers the loss by under 1%, once
+       that term has gained more than the whole result in three trials in a row.
 
     With `raise_f=true`, a round with more than f gross faults, as in adaptive_mean, takes the largest minority as its
     f. The loss then decides who is left out. A server passes `model_norm` for that test.
@@ -71,8 +73,8 @@ class VettedMean(VettedState, ServerRule):
     mean without that minority. These servers pass `max_faulty` and `list_absent_effects` for that.
 
     In each array, a <= f attackers contribute at most 1.5 a / (n - f) times the largest honest norm, whatever the loss
-    says, and six times that with `stretch`. A backdoor does not raise the loss, and passes. Sizes and trust work as in
-    screened_mean.
+    says, six times that with `stretch`, and 36 times with `restore`. A backdoor does not raise the loss, and passes.
+    Sizes and trust work as in screened_mean.
 
     `server_loss` is as in loss_selection. Add no constant to it, since harms are relative to its absolute value. It is
     usually called n + 4 times; the manual's page "Method" has the limits. `max_validated` measures fewer updates in
@@ -104,11 +106,17 @@ class VettedMean(VettedState, ServerRule):
         "whether a sampled round may drop most of its updates, if they raise the loss", False, kw_only=True
     )
     raise_f: bool = param("whether a round with more than f gross faults tolerates any minority", False, kw_only=True)
+    restore: bool = param(
+        "whether a clipped update regains its share if only that lowers the loss", False, kw_only=True
+    )
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        if not self.stretch:
+        if not self.stretch and not self.restore:
             return super().bounds(n, f, d)
-        limit = f"{MAX_STRETCH * MAX_NORM_RATIO:g} times the largest honest one of the last round with a majority"
+        ratio = MAX_STRETCH if self.stretch else 1.0
+        if self.restore:
+            ratio += MAX_RESTORATION * f / (n - f)
+        limit = f"{ratio * MAX_NORM_RATIO:.3g} times the largest honest one of the last round with a majority"
         return Bounds(breakdown=0.5, note=f"no kappa; unweighted, each array's norm is at most {limit}")
 
     def weights(  # type: ignore[override]
@@ -121,6 +129,7 @@ class VettedMean(VettedState, ServerRule):
         declared_sizes: Tensor | None = None,
         absent_size: float = 0.0,
         trusted: Tensor | None = None,
+        trusted_norms: Tensor | None = None,
         reported_examples: Tensor | None = None,
         neutral_votes: int = 0,
         max_faulty: int = 0,
@@ -135,9 +144,8 @@ class VettedMean(VettedState, ServerRule):
         server_loss = require_server_loss(self, server_loss)
         self._check_extras(max_faulty, reported_examples)
         state.raised_f = state.is_outvoted = state.latest_stretch = state.result_validation_loss = None
-        updates = Updates(
-            self, arrays, sample_weights, declared_sizes, absent_size, trusted, reported_examples, neutral_votes
-        )
+        facts = sample_weights, declared_sizes, absent_size, trusted, trusted_norms, reported_examples, neutral_votes
+        updates = Updates(self, arrays, *facts)
         if self.raise_f and self.f < count_minority(arrays):  # the loss then decides who is left out
             updates, _ = raise_f_under_gross_faults(updates, model_norm, state)
         if not updates.has_majority:
@@ -176,7 +184,10 @@ class VettedMean(VettedState, ServerRule):
             if not state.is_outvoted:
                 store_limits(updates, clipping, state)
             stretch = choose_stretch(validation, factors, updates.examples, state.sample_seed)  # 8
-        return make_stretched_sum(validation, factors, stretch, state)
+        result = make_stretched_sum(validation, factors, stretch, state)
+        if self.restore and updates.has_majority and harms.is_validated and not state.is_outvoted:
+            return restore_shares(validation, result, harms.effects.rows, state)  # 9
+        return result
 
     def _check_extras(self, max_faulty: int, reported_examples: Tensor | None) -> None:
         if max_faulty and not self.judge_samples:
@@ -195,7 +206,7 @@ class VettedMean(VettedState, ServerRule):
         return Traits(
             raises_f=self.raise_f,
             judges_samples=self.judge_samples,
-            reads_examples=self.stretch or self.raise_f,
+            reads_examples=self.stretch or self.raise_f or self.restore,
             follows_filters=self.judge_samples,
             allows_loss_test=True,
             lasting_state=LASTING_STATE,

@@ -15,6 +15,16 @@ from byzflow_aggregators.auto.steps.notation import TINY, Mask, find_reference, 
 from byzflow_aggregators.clamped_mean import FADING_NORM_RATIO, compute_absent_share, compute_shares, estimate_work
 
 
+def scale_trusted(squares: Floats, trusted_norms: Tensor | None) -> Floats | float:
+    """Return the factors, at most 1, that keep the trusted updates within their L2 norms."""
+    if trusted_norms is None:
+        return 1.0
+    lengths = np.sqrt(squares)
+    max_lengths = trusted_norms.double().numpy()
+    factors: Floats = np.divide(max_lengths, lengths, out=np.ones_like(lengths), where=lengths > max_lengths)
+    return factors
+
+
 @dataclass
 class Updates:
     """The arguments of a rule's call, and what follows from them alone. Each array of values is (n,).
@@ -33,6 +43,7 @@ class Updates:
     declared_sizes: Tensor | None = None
     absent_size: float = 0.0
     trusted: Tensor | None = None
+    trusted_norms: Tensor | None = None
     reported_examples: Tensor | None = None
     neutral_votes: int = 0
 
@@ -97,10 +108,11 @@ class Updates:
         return factors if self.is_trusted is None else np.where(self.is_trusted, 1, factors)
 
     def unclip_trusted(self, scales: Floats, limits: Floats) -> tuple[Floats, Floats]:
-        """Return scales and limits that leave the trusted updates unclipped."""
+        """Return scales and limits that leave the trusted updates unclipped, up to their `trusted_norms`."""
         if self.is_trusted is None:
             return scales, limits
-        return np.where(self.is_trusted, 1 / self.work, scales), np.where(self.is_trusted, np.inf, limits)
+        trusted_scales = scale_trusted(self.squares, self.trusted_norms) / self.work
+        return np.where(self.is_trusted, trusted_scales, scales), np.where(self.is_trusted, np.inf, limits)
 
     def compute_total(self, factors: Floats) -> float:
         return max(float((self.votes * factors).sum()), self._min_total, TINY) + self._absent_share

@@ -1,4 +1,4 @@
-"""The validation losses of one round, for the means that the steps `effects`, `choose` and `stretch` try."""
+"""The validation losses of one round, for the means that the steps from `effects` to `restore` try."""
 
 from __future__ import annotations
 
@@ -128,6 +128,10 @@ class Validation:
         losses = self._run_calls([call for _, call in calls])
         self._known_losses.update(zip([key for key, _ in calls], losses, strict=True))
         return [self._known_losses[key] for key in keys]
+
+    def compute_sum_loss(self, rule: ClippedSum) -> float:
+        """Return the loss of a sum with its own scales and limits."""
+        return call_server_loss(partial(self.updates.arrays._evaluate_sum, rule=rule), self.server_loss)
 
     @cached_property
     def _known_losses(self) -> dict[bytes, float]:
