@@ -20,7 +20,10 @@ class Basis(TypedDict, total=False):
     is_raised: bool
     """Whether gross faults have raised this round's f."""
     host: str
-    """The class that tolerates a fifth without a given f, as the name of a `RoundHost`."""
+    """The name of a `RoundHost`, if it tolerates a fifth without a given f, or if the round has `norms`."""
+    norms: dict[str, list[float]]
+    """For each sender whose first three updates were long, in the last of these rounds: the largest of their norms,
+    that norm relative to the round's median, and the sender's examples relative to theirs."""
     first_loss: float
     loss: float
     next_loss: float

@@ -41,6 +41,7 @@ def convert_record(record: RoundRecord | RoundAudit) -> Round:
     fields = _list_audit_fields(record) if isinstance(record, RoundAudit) else _list_record_fields(record)
     fields |= {name: getattr(record, name) for name in SHARED_FIELDS}
     fields["unlearned"] = record.basis.get("unlearned", {})
+    fields["norms"] = record.basis.get("norms", {})
     names = _key_by_text(record.names)
     for key in (*FIELDS_WITH_NAMES, "node_ids"):
         nodes = fields.get(key)

@@ -19,6 +19,7 @@ from byzflow.records.record import RoundRecord
 from byzflow.records.tables import share_tables
 from byzflow.records.writer import RecordWriter
 from byzflow.verdicts import costs
+from byzflow.verdicts.clipped_sites import RECENT_ROUNDS, list_new_clipped
 from byzflow.verdicts.conversion import convert_record, convert_run
 from byzflow.verdicts.findings import join_texts
 from byzflow.verdicts.protection import list_new_failures
@@ -31,7 +32,16 @@ if TYPE_CHECKING:
 log = getLogger("byzflow")
 MAX_STORED_ENTRIES = 20_000  # about 1,000 rounds of ten senders
 ENTRIES_PER_ROUND = 10  # the size of a round without its tables
-FINDINGS = ("suspects", "rejected", "failed", "exclusions", "unusual", "unlearned", "missing")  # the gravest first
+FINDINGS = (
+    "suspects",
+    "rejected",
+    "failed",
+    "exclusions",
+    "unusual",
+    "norms",
+    "unlearned",
+    "missing",
+)  # the gravest first
 
 
 class LoggedFindings(StoredPart):
@@ -94,6 +104,8 @@ class RoundLog(LoggedFindings):
             self._failures.add(shortage)
             lines.append(f"{costs.describe_shortage(round)} {costs.advise_on_shortage([round])}")
         self.rounds.append(share_tables(self.rounds[-1] if self.rounds else None, round))
+        if round.norms:
+            lines += list_new_clipped(self.rounds[-RECENT_ROUNDS:], self._failures)
         if self._start_weight_check(len(self.rounds)):
             lines += self._list_new_ignored(self.rounds)
             lines += costs.list_new_costs(self.rounds, self._failures)

@@ -364,7 +364,11 @@ def _find_wrong_loss(rounds: Sequence[Round]) -> int:
 
 
 def withdraw_accusations(rounds: Sequence[Round]) -> list[Round]:
-    """Return the rounds without the findings of a loss that was doubted later, nor the weights of a wrong one."""
+    """Return the rounds without the findings of a loss that was doubted later, nor the weights of a wrong one.
+
+    A site that its owner has checked and trusts by now loses its findings too.
+    """
+    trusted = set(rounds[-1].trusted or ()) if rounds else set()
     wrong_loss = _find_wrong_loss(rounds)
     last_doubt = max((round.number for round in rounds if round.basis.get("doubt")), default=0)
     sources: dict[str, str] = {}
@@ -379,6 +383,10 @@ def withdraw_accusations(rounds: Sequence[Round]) -> list[Round]:
         if round.number <= last_doubt:
             suspects = round.suspects and select_credible(round.suspects)
             round = replace(round, suspects=suspects, unusual=select_credible(round.unusual))
+        if not trusted.isdisjoint([*(round.suspects or ()), *round.unusual]):
+            suspects = round.suspects and {name: why for name, why in round.suspects.items() if name not in trusted}
+            unusual = {name: fact for name, fact in round.unusual.items() if name not in trusted}
+            round = replace(round, suspects=suspects, unusual=unusual)
         if round.number <= wrong_loss:
             round = replace(round, weights={}, exclusions={})
         revised.append(round)

@@ -10,6 +10,7 @@ import torch
 from byzflow.aggregation.memory import absent_senders
 from byzflow.aggregation.memory.exclusion import list_damped, list_exclusions, list_harmful, may_change_in_absence
 from byzflow.aggregation.monitor import changes, opposition, suspects, update_warnings
+from byzflow.aggregation.monitor.claims import find_median_claim, shift_losses
 from byzflow.aggregation.monitor.comparison import compare_updates
 from byzflow.aggregation.monitor.concentration import describe_concentration
 from byzflow.aggregation.monitor.sample import sample_updates
@@ -184,7 +185,7 @@ def test_another_prevalence_lies_on_the_line_of_the_others_and_does_not_undo_pro
 
 @pytest.mark.parametrize(("claims", "median"), [([1, 2, 0, inf], 0), ([1, 2, 3, inf], 2), ([1, 2, -1], 1)])
 def test_claims_have_a_median_if_most_are_finite_and_positive(claims, median):
-    assert suspects._find_median(claims) == median
+    assert find_median_claim(claims) == median
 
 
 @pytest.mark.parametrize(
@@ -441,7 +442,7 @@ def test_an_old_sender_with_any_evidence_keeps_it_in_short(key, monkeypatch):
     ],
 )
 def test_losses_are_shifted_once_a_usual_one_of_a_finite_majority_is_negative(losses, spread, shifted, new_spread):
-    assert suspects._shift_losses(losses, spread) == (pytest.approx(shifted), pytest.approx(new_spread))
+    assert shift_losses(losses, spread) == (pytest.approx(shifted), pytest.approx(new_spread))
 
 
 def test_updates_too_small_to_measure_make_no_other_one_concentrated():

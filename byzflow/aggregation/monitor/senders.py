@@ -18,9 +18,10 @@ from byzflow.aggregation.memory.exclusion import (
     report_state,
 )
 from byzflow.aggregation.monitor import suspects
+from byzflow.aggregation.monitor.long_updates import track_long_updates
 from byzflow.aggregation.monitor.update_warnings import Observation, UpdateWarnings, count_identical
 from byzflow.aggregation.receiver_view import ReceiverView
-from byzflow.aggregation.rules.trusted_nodes import is_plain_mean
+from byzflow.aggregation.rules.trusted_nodes import can_trust, is_plain_mean
 from byzflow.aggregation.sender_history import declares_history
 from byzflow.aggregation.state import update_table
 from byzflow.engine.declared_state import Exclusion
@@ -89,7 +90,15 @@ class Monitor:
         self._step = receiver.round_index, _inspect_step(receiver, result, senders, updates)
         self._senders = senders
         if updates is not None and not receiver.is_outvoted:  # beside such a majority, the honest would stand out
-            evidence = _compare_updates(receiver, senders, exclusions, updates, doubt)
+            judged = _compare_updates(receiver, senders, exclusions, updates, doubt)
+            if can_trust(receiver.operator):
+                distances = (
+                    {} if result.distances is None else dict(zip(senders, result.distances.tolist(), strict=True))
+                )
+                if norms := track_long_updates(updates, distances, judged):
+                    self._step[1].update({"norms": norms, "host": receiver.host.name})
+            evidence = update_table(evidence, judged)
+            absent_senders.shorten_evidence(evidence, len(senders))
             frozen = {name: [senders[row] for row in rows] for name, rows in result.frozen}
             facts = receiver.operator, receiver.round_f, updates, frozen, result.value, receiver.host
             for line in self._warnings.list_warnings(*facts):
@@ -167,7 +176,7 @@ def _compare_updates(
     exclusions: Mapping[Any, Exclusion] | None,
     updates: Observation,
     doubt: str,
-) -> Mapping[Any, Any]:
+) -> dict[Any, Any]:
     operator = receiver.operator
     state = receiver.state
     damped = list_damped(operator, state, senders)
@@ -180,12 +189,9 @@ def _compare_updates(
     ratings = suspects.Ratings(receiver.round_f, damped, list_harmful(operator, state, senders))
     checksums = [zlib.crc32(model.data) for model in updates.models]
     claims = updates.sizes, updates.losses, screened, checksums, receiver.trusted, validation, ratings
-    judged = suspects.judge_updates(
+    return suspects.judge_updates(
         updates.sample, updates.senders, get_evidence(state), *claims, updates.models, updates.test_losses
     )
-    evidence = update_table(get_evidence(state), judged)
-    absent_senders.shorten_evidence(evidence, len(senders))
-    return evidence
 
 
 def _find_loss_doubt(receiver: ReceiverView) -> tuple[str, str]:

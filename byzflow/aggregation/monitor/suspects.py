@@ -14,7 +14,7 @@ import math
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
-from statistics import median, median_low
+from statistics import median
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 
 from byzflow.aggregation.monitor import changes, opposition
 from byzflow.aggregation.monitor.changes import EXTREME_STRENGTH, MIN_UNUSUAL_RATIO, add_to_mean
+from byzflow.aggregation.monitor.claims import compare_claim, find_median_claim, shift_losses
 from byzflow.aggregation.monitor.comparison import TINY, Comparison, Floats, compare_updates
 from byzflow.engine.declared_state import Exclusion, LossReport, read_evidence
 from byzflow.rows import MAX_MAGNITUDE
@@ -49,6 +50,7 @@ MIN_SENDERS = 3
 EXPECTED_COSINE_SHARE = 0.75
 # If updates cancel despite such a median cosine, an attacker stalls the training.
 MIN_PROGRESS_COSINE = 0.5
+MIN_STEADY_COSINE = 0.5  # with the sender's own recent direction; noise has about 0
 OPPOSED_STRENGTH = 0.6  # it makes a suspect in five rounds
 # These four are multiples of the round's median.
 MAX_LENGTH = 3.5
@@ -57,8 +59,6 @@ DOUBTED_WORK = 6.0  # what a larger claim explains
 EXTREME_RATIO = 10.0
 # With a squared error, an honest site reaches this at about 100 times the median level.
 EXTREME_LOSS_RATIO = 1e4
-# The least median of signed losses, in their median deviations. A jump then needs 1.5 times as many.
-MIN_LOSS_SPREADS = 6.0
 # Above these cosines with the others' sum, its size explains why a sender differs from the typical one.
 MIN_LARGE_SUPPORT = -0.1
 MIN_SMALL_SUPPORT = 0.5
@@ -140,6 +140,7 @@ class _Update:
     has_signed_loss: bool = False
     is_damped: bool = False
     is_repeat: bool = False
+    is_harmful: bool = False
     is_harmless: bool = False
     """Whether it has not raised the validation loss. False without one."""
     opposition: Evidence | None = None
@@ -224,8 +225,8 @@ def judge_updates(
     if comparison is None:
         return {}
     peak_norm = max(common.get("peak norm", 0.0), comparison.median_norm)
-    losses, loss_spread = _shift_losses(losses, common.get("loss spread"))
-    first_loss = common.get("first loss") or _find_median(losses)
+    losses, loss_spread = shift_losses(losses, common.get("loss spread"))
+    first_loss = common.get("first loss") or find_median_claim(losses)
     updates = _list_updates(comparison, sizes)
     do_most_agree = median(comparison.cosines) > MIN_PROGRESS_COSINE
     has_progress = do_most_agree or not comparison.is_balanced or common.get("has progress", bool(common))
@@ -234,11 +235,11 @@ def judge_updates(
         update.has_progress = has_progress
         update.is_repeat = is_repeat and not do_most_agree and update.length / update.work <= MAX_LENGTH
         update.has_signed_loss = loss_spread is not None
-    if median_loss := _find_median(losses):
+    if median_loss := find_median_claim(losses):
         for state, update, loss in zip(states, updates, losses, strict=True):
             usual_loss = max(median_loss, first_loss)  # the others may reach 0
             update.has_extreme_loss = EXTREME_LOSS_RATIO * usual_loss < loss < math.inf
-            ratio = _compare_claim(loss, median_loss)
+            ratio = compare_claim(loss, median_loss)
             if loss > changes.MIN_SHARE_OF_FIRST_LOSS * first_loss:
                 update.loss = ratio
             changes.track_loss(state, loss, ratio, first_loss)
@@ -269,6 +270,7 @@ def judge_updates(
         best_agreement = min(opposition.measure_agreements(comparison.scaled_rows))
     for node, state, update in zip(senders, states, updates, strict=True):
         update.is_damped = node in ratings.damped
+        update.is_harmful = node in ratings.harmful
         state["has trained"] = update.norm > 0
         _track_sizes(state, update, peak_norm)
         judge_sender(state, update, node in trusted, validation)
@@ -319,45 +321,15 @@ def list_suspects(state: Mapping[Any, Any], members: Collection[Hashable] | None
     return {node: entry["evidence"] for node, entry in entries.items() if node in members and entry.get("is_suspect")}
 
 
-def _find_median(claims: Sequence[float]) -> float:
-    """Return the lower median of the claims that are positive and finite; 0 unless most claims are so."""
-    valid = [claim for claim in claims if 0 < claim < math.inf]
-    return median_low(valid) if 2 * len(valid) > len(claims) else 0.0
-
-
-def _compare_claim(claim: float, median_claim: float) -> float:
-    """Return a claim relative to the median, as a finite number; 1 for an invalid claim."""
-    return min(claim / median_claim, MAX_MAGNITUDE) if claim > 0 else 1.0
-
-
-def _shift_losses(losses: Sequence[float], spread: float | None) -> tuple[Sequence[float], float | None]:
-    """Return losses whose ratios have a meaning, and the recent mean of their median deviation.
-
-    That `spread` is None until a loss is negative, as with Dice. From then on, a median near 0 is chance. A loss far
-    below the others does not count, since it may be false, or stand for a missing value.
-    """
-    finite = [loss for loss in losses if abs(loss) < MAX_MAGNITUDE]
-    if 2 * len(finite) <= len(losses):
-        return losses, spread
-    middle = median_low(finite)
-    deviation = median(abs(loss - middle) for loss in finite)
-    lowest_usual_loss = middle - MIN_LOSS_SPREADS * deviation
-    if spread is None and not any(lowest_usual_loss <= loss < 0 for loss in finite):
-        return losses, spread
-    spread = deviation if spread is None else add_to_mean(spread, deviation)
-    shifted_middle = max(abs(middle), MIN_LOSS_SPREADS * spread)
-    return [loss - middle + shifted_middle for loss in losses], spread
-
-
 def _list_updates(comparison: Comparison, sizes: Sequence[float]) -> list[_Update]:
-    median_size = _find_median(sizes)
+    median_size = find_median_claim(sizes)
     median_cosine = median(comparison.cosines)
     random_cosine = 1 / math.sqrt(comparison.coordinates)
     min_cosine = EXPECTED_COSINE_SHARE * median_cosine - random_cosine
     updates = []
     for k, length in enumerate(comparison.lengths):
         norm = length * comparison.median_norm
-        size = _compare_claim(sizes[k], median_size) if median_size else 1.0
+        size = compare_claim(sizes[k], median_size) if median_size else 1.0
         cosine = comparison.cosines[k]
         updates.append(_Update(norm, length, size, cosine, median_cosine, min_cosine, comparison.copies[k]))
     return updates
@@ -532,6 +504,8 @@ def _list_evidence(
     yield Evidence(Source.PROGRESS, strength, size=update.cosine, reference=update.median_cosine)
     if state["is_long"]:
         strength = EXTREME_STRENGTH if length_per_work > EXTREME_RATIO else STRONG
+        if _may_have_new_data(state, update):
+            strength = WEAK
         yield Evidence(Source.NORM, strength, size=update.length, reference=update.size)
     if update.is_copy:
         yield Evidence(Source.COPY, STRONG)
@@ -544,6 +518,18 @@ def _list_evidence(
     yield from (change for change in changes.list_changes(state) if not update.is_explained_by_size(change.source))
 
 
+def _may_have_new_data(state: Mapping[str, Any], update: _Update) -> bool:
+    """Return whether a sender has been as long since its first round, in one direction, and has done no harm.
+
+    Without a loss, the others must lack a common direction, as near their optimum. Labels that were wrong from the
+    start look the same, so only an exclusion then makes a suspect.
+    """
+    keeps_norm = update.norm / update.work < changes.MIN_JUMP * state.get("first long norm", 0.0)
+    keeps_direction = update.is_screened and state.get("usual cosine", 1.0) > MIN_STEADY_COSINE
+    is_plausible = update.is_harmless or (update.median_cosine < MIN_PROGRESS_COSINE and not update.is_harmful)
+    return keeps_norm and keeps_direction and is_plausible
+
+
 def _track_sizes(state: changes.SenderState, update: _Update, peak_norm: float) -> None:
     """Add an update to its sender's usual norm, length and loss.
 
@@ -551,6 +537,8 @@ def _track_sizes(state: changes.SenderState, update: _Update, peak_norm: float) 
     """
     norm = update.norm / update.work
     usual_norm = state.setdefault("norm", peak_norm)
+    if not state["rounds"] and update.length / update.work > changes.MIN_JUMP:
+        state["first long norm"] = norm
     has_grown = state["is_long"] or norm > changes.MIN_JUMP * usual_norm  # else the others have only converged
     state["is_long"] = has_grown and update.length / update.work > MAX_LENGTH
     if state["is_long"]:  # it must not become the usual norm
@@ -574,6 +562,9 @@ def _describe_unusual(state: Mapping[str, Any], update: _Update, exclusion: Evid
         return PREVALENCE if update.may_differ_in_prevalence else exclusion.source, text
     if update.is_damped:
         return Source.DRIFT, Evidence(Source.DRIFT, WEAK).describe()
+    if state["is_long"] and _may_have_new_data(state, update):
+        text = Evidence(Source.NORM, WEAK, size=update.length, reference=update.size).describe()
+        return Source.NORM, f"{text}, as with new data, or labels that were wrong from its first round"
     if state["longest"] > EXTREME_RATIO:
         return Source.NORM, f"an update had {state['longest']:.3g} times the median norm, as after a bad batch"
     if state["rounds"] < MIN_COMPARED_ROUNDS:

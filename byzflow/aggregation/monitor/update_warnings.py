@@ -137,7 +137,7 @@ def _describe_frozen(
         remedies = f'use "auto" with a lower f, or keep such personal layers {place}'
         if host.has_heads:
             remedies = f'list them in heads, which needs "auto", or keep such personal layers {place}'
-        if "trusted" in operator.accepts and host.has_trusted_nodes:
+        if "trusted" in operator.accepts:
             remedies += ". Or check these clients, and add them to trusted_nodes"
         yield sanitize_line(
             f"the model does not learn {join_names(unlearned, MAX_NAMES)}: at most f={f} clients change each of these "

@@ -13,6 +13,7 @@ from byzflow.common.text.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow.records.reader import Runs
 from byzflow.verdicts import costs
+from byzflow.verdicts.clipped_sites import RECENT_ROUNDS, list_new_clipped
 from byzflow.verdicts.conversion import convert_record, convert_run
 from byzflow.verdicts.participants import collect_claims
 from byzflow.verdicts.protection import list_new_failures
@@ -93,6 +94,9 @@ class ChangeLog(LoggedFindings):
 
     def log_costs(self, audits: Sequence[RoundAudit]) -> None:
         """Log each cost of the latest run once. They are checked at growing intervals, so the time stays linear."""
+        if "norms" in audits[-1].basis:
+            for line in list_new_clipped(convert_run(Runs(audits[-RECENT_ROUNDS:])[-1]), self._failures):
+                logger.warning("aggregate_train: round %d: %s", audits[-1].server_round, sanitize_line(line))
         checks_weights = self._start_weight_check(len(audits))
         checks_costs = len(audits) >= FIRST_COST_CHECK and len(audits).bit_count() == 1
         if not checks_weights and not checks_costs:

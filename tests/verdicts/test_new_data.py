@@ -1,0 +1,131 @@
+"""A site with new data beside converged ones is reported early, with the settings to paste, and is no suspect."""
+
+import ast
+import re
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+import byzflow
+from byzflow.verdicts.clipped_sites import list_new_clipped
+from byzflow.verdicts.rounds import FLOWER, NODE, Round
+
+SITES = ["Graz", "Kiel", "Lyon", "Oslo", "Riga", "Turku", "Zug"]
+SIZE = 5000  # more than the monitor's sample
+DIRECTION = np.random.default_rng(1).normal(size=SIZE) / SIZE**0.5
+
+
+def run_rounds(server, change_last, rounds=10, first=0):
+    """The others send noise of the norm 1. Return the norms of the last site."""
+    norms = []
+    for number in range(first, rounds):
+        updates = np.random.default_rng(number + 2).normal(size=(len(SITES), SIZE)) / SIZE**0.5
+        updates[-1] = change_last(updates[-1], number)
+        server.aggregate(dict(zip(SITES, updates, strict=True)), start=0)
+        norms.append(np.linalg.norm(updates[-1]))
+    return norms
+
+
+def send_new_data(noise, number):
+    return noise + (9 if number == 1 else 8) * DIRECTION
+
+
+def read_trust(text):
+    return [ast.literal_eval(line) for line in re.findall(r"trusted_nodes=(\{.*?\})", text)]
+
+
+def test_the_log_gives_both_settings_once_in_round_3(caplog):
+    norms = run_rounds(byzflow.RobustServer(), send_new_data)
+    (line,) = [message for message in caplog.messages if "trusted_nodes" in message]
+    assert line.startswith("round 3:")
+    assert read_trust(line) == [{"Zug": pytest.approx(max(norms[:3]), rel=0.005)}]
+    assert float(re.search(r"([\d.]+) times the others'", line)[1]) == pytest.approx(max(norms[:3]), rel=0.03)
+    assert re.search(r"Zug \(1?\d% counts\)", line)
+    assert all(words in line for words in ("new data or a fault", "backdoor", "updates.pop('Zug')"))
+
+
+def test_the_verdict_repeats_them_and_accuses_nobody(tmp_path):
+    server = byzflow.RobustServer(audit_file=tmp_path / "audit.jsonl")
+    run_rounds(server, send_new_data)
+    verdict = byzflow.make_verdict(server)
+    assert not verdict.suspects
+    assert ("Zug", "unusual") in [(finding.participant, finding.kind) for finding in verdict.findings]
+    (entry,) = verdict.entries
+    assert all(words in entry.format_line() for words in ("% of its usual share", "trusted_nodes={'Zug': ", "pop("))
+    assert byzflow.make_verdict(tmp_path / "audit.jsonl").lines() == verdict.lines()
+
+
+@pytest.mark.parametrize(
+    ("change", "is_advised"),
+    [
+        (lambda noise, number: 8 * noise, True),
+        (lambda noise, number: noise + 100 * DIRECTION, True),
+        (lambda noise, number: noise + (15 if number > 3 else 6) * DIRECTION, True),
+        (lambda noise, number: noise + (8 if number > 3 else 1.5) * DIRECTION, False),
+        (lambda noise, number: noise + (8 if number else 0) * DIRECTION, False),
+    ],
+    ids=["noise", "extreme", "growing", "midway", "from round 2"],
+)
+def test_other_long_updates_stay_suspect(change, is_advised, caplog):
+    server = byzflow.RobustServer()
+    run_rounds(server, change)
+    verdict = byzflow.make_verdict(server)
+    assert verdict.suspects == ["Zug"]
+    assert not read_trust(str(verdict))
+    assert bool(read_trust(caplog.text)) == is_advised
+
+
+@pytest.mark.parametrize(
+    ("length", "options"),
+    [(1, {}), (1.9, {}), (8, {"trusted_nodes": {"Zug": 1}}), (8, {"aggregator": "median", "f": 1})],
+    ids=["like", "under twice the norm", "trusted", "named rule"],
+)
+def test_other_runs_get_no_such_line(length, options, caplog):
+    run_rounds(byzflow.RobustServer(**options), lambda noise, number: length * DIRECTION, rounds=4)
+    assert not read_trust(caplog.text)
+
+
+@pytest.mark.parametrize("trusted", [["Zug"], {"Zug": 9}])
+def test_trust_withdraws_the_earlier_accusations(trusted):
+    first, resumed = byzflow.RobustServer(), byzflow.RobustServer(trusted_nodes=trusted)
+    run_rounds(first, lambda noise, number: 8 * noise, rounds=4)
+    assert byzflow.make_verdict(first).suspects == ["Zug"]
+    resumed.load_state_dict(first.state_dict())
+    run_rounds(resumed, send_new_data, rounds=6, first=4)
+    assert not byzflow.make_verdict(resumed).suspects
+
+
+NAMES = ["node 1", "node 2", "Leeds"]
+CLIPPED = Round(
+    3, NAMES, {"node 1": 1, "node 2": 1, "Leeds": 0.1}, node_ids={"Leeds": "3"}, norms={"Leeds": [0.8, 14, 1]}
+)
+
+
+@pytest.mark.parametrize(
+    ("fields", "settings"),
+    [
+        (
+            {"server": FLOWER, "set_aside": ["node 7"], "basis": {"host": "Robust"}},
+            ["trusted_nodes={3: 0.8}:", "exclude_nodes=[7, 3]"],
+        ),
+        ({"server": NODE}, ["federation.trusted_nodes={3=0.8}", "federation.exclude_nodes=[3]"]),
+        ({}, ["trusted_nodes={3: 0.8}", "federation.trusted_nodes={3=0.8}"]),
+        ({"basis": {"host": "GossipPeer"}}, ["trusted_nodes={3: 0.8} at all peers"]),
+    ],
+)
+def test_each_entry_point_gets_its_own_settings(fields, settings):
+    (line,) = list_new_clipped([replace(CLIPPED, **fields)], set())
+    assert all(setting in line for setting in settings)
+
+
+@pytest.mark.parametrize(
+    ("ratio", "size", "is_declared", "is_explained"),
+    [(14, 4, False, True), (14.1, 4, False, False), (4, 1.9, False, False), (14, 4, True, False)],
+)
+def test_sizes_replace_trust_if_they_explain_the_norm(ratio, size, is_declared, is_explained):
+    examples = dict(zip(NAMES, [10, 10, 10 * size], strict=True))
+    fields = {"examples": examples, "sizes": examples if is_declared else {}, "norms": {"Leeds": [0.8, ratio, size]}}
+    (line,) = list_new_clipped([replace(CLIPPED, server=FLOWER, **fields)], set())
+    assert ("sizes={1: 10, 2: 10, 3: 40}" in line) == is_explained
+    assert ("trusted_nodes" in line) != is_explained
