@@ -21,7 +21,7 @@ class ReceiverView(NamedTuple):
     state: Mapping[str, Any]
     owns_state: bool
     members: Collection[Any] | None
-    trusted: Collection[Any]
+    trusted: Mapping[Any, float]
     heads: Sequence[str] | None
     tolerates_minority: bool
     may_be_outvoted: bool

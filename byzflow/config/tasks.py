@@ -95,7 +95,7 @@ def check_default_f(resolved: Resolved, split: Split, parts: Mapping[int, Any]) 
     holders: set[int] = set()
     for label in np.flatnonzero(counts.sum(0) >= MIN_CLASS_SHARE * sizes.sum()):
         rows = counts[:, label]
-        untrusted_rows = np.where(np.isin(nodes, config.federation.trusted_nodes), 0, rows)
+        untrusted_rows = np.where(np.isin(nodes, [*config.federation.trusted_nodes]), 0, rows)
         largest = np.argsort(-untrusted_rows, kind="stable")[:f]
         is_enough = untrusted_rows[largest].cumsum() >= MIN_HELD_SHARE * rows.sum()
         if not is_enough.any():
@@ -112,7 +112,10 @@ def check_default_f(resolved: Resolved, split: Split, parts: Mapping[int, Any]) 
         return
     trust = "aggregation.f = 0"
     if resolved.star and can_trust(resolved.aggregator):
-        trusted = sorted({*holders, *config.federation.trusted_nodes})
+        given = config.federation.trusted_nodes
+        trusted: Any = sorted({*holders, *given})
+        if isinstance(given, dict):  # a list would drop their norms
+            trusted = {node: given.get(node, np.inf) for node in trusted}
         trust = format_site_key("federation.trusted_nodes", trusted, name_sites(config, split))
     raise SpecError(
         f"aggregation.f: {'; '.join(findings)}. Swapped labels look the same, so the default "

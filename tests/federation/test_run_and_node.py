@@ -71,6 +71,7 @@ STAR_CASES: list[Keys] = [
     {"federation.checkpoint": "saved", "federation.checkpoint_every": 2, "federation.resume": True},
     {"nodes.sizes": [10, 20, 30, 20], "aggregation.f": 1},
     {"federation.trusted_nodes": [0], "aggregation.aggregator": "auto", "aggregation.f": 1},
+    {"federation.trusted_nodes": {"0": 0.01}, "aggregation.aggregator": "auto", "aggregation.f": 1},
     {"training.worker_momentum": 0.5},
     {"training.server_lr": 0.5, "training.server_momentum": 0.5} | SCHEDULE,
     GRADIENTS | SCHEDULE,

@@ -31,7 +31,14 @@ from byzflow.aggregation.round.running_statistics import RunningStatistics
 from byzflow.aggregation.round.updates import Arrays, Changes, RoundUpdates
 from byzflow.aggregation.rules.stages import list_stages
 from byzflow.aggregation.rules.tolerance import Tolerance
-from byzflow.aggregation.rules.trusted_nodes import TRUSTED, can_trust, check_trusted
+from byzflow.aggregation.rules.trusted_nodes import (
+    TRUSTED,
+    TRUSTED_NORMS,
+    can_trust,
+    check_trusted,
+    has_norms,
+    read_trusted_norms,
+)
 from byzflow.aggregation.state import copy_tables, pack_tables, state_to_extras, unpack_tables, update_state
 from byzflow.aggregation.validation.server_loss import (
     MAP_LOSSES,
@@ -110,6 +117,7 @@ class Receiver(StoredPart):
     f, raised_f : the f from which each round starts, and that of the latest round if the aggregator has raised it.
     state : the memory. A round changes only its own senders' entries, in place. It first copies a state that was
         loaded, or that `share_state` has returned. Keys with a space are no extras of the aggregator.
+    trusted : the norm up to which each of `trusted_nodes` is trusted; Inf without a bound.
     heads : the patterns of the arrays that single sites train; None if the aggregator infers them.
     pool : with a loss, a `LossPool` computes it. Without one, a `RoundPool` aggregates.
     sums : each sender's updates as they counted, if the host keeps contributions.
@@ -146,7 +154,7 @@ class Receiver(StoredPart):
         self.rule = rule
         self.host = host
         self.max_validated = max_validated
-        self.trusted = trusted
+        self.trusted = read_trusted_norms(trusted, trusted)
         self.heads = None if heads is None else list_patterns(HEADS, heads)
         self.pool = pool
         self.contributions = contributions
@@ -296,6 +304,8 @@ class Receiver(StoredPart):
             extras[MAX_VALIDATED] = self.max_validated
         if self.trusted and TRUSTED in self.operator.accepts:
             extras[TRUSTED] = [node in self.trusted for node in senders]
+            if has_norms(self.trusted):
+                extras[TRUSTED_NORMS] = [self.trusted.get(node, 0.0) for node in senders]
         if self._max_faulty > self.f:  # this sample may have a faulty majority
             extras["max_faulty"] = self._max_faulty
             extras["list_absent_effects"] = partial(self._list_absent_effects, set(senders))

@@ -116,7 +116,7 @@ class RunningStatistics:
         receiver = self._view_receiver()
         excluded = list_exclusions(receiver.operator, receiver.state, senders) or {}
         unused = {*excluded, *(senders[row] for row in rejected)}
-        is_trusted = np.array([node in receiver.trusted for node in senders])
+        is_trusted = np.array([receiver.trusted.get(node) == math.inf for node in senders])  # a norm bounds no variance
         sizes = np.array(self._choose_sizes(is_plain) or [1] * len(senders), float)
         shares = sizes / sizes.max() * [node not in unused for node in senders]
         max_usual_size = math.inf

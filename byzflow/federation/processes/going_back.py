@@ -77,7 +77,7 @@ class GoingBack:
             return exclusions
         run = self._deployment.run
         nodes = suspects.list_suspects(
-            memory.get(suspects.STATE_KEY, {}), run.contributors - run.set_aside - run.trusted
+            memory.get(suspects.STATE_KEY, {}), run.contributors - run.set_aside - set(run.trusted)
         )
         named = [name_node(node, self._names.get(node)) for node in nodes or ()]
         history = deepcopy(self._folder.suspects)

@@ -175,8 +175,8 @@ class Run:
     policy: Policy = field(default=NAMED, kw_only=True, repr=False)
     set_aside: frozenset[NodeId] = field(default=frozenset(), kw_only=True, repr=False)
     """The workers whose vectors the server never takes. They count as missing."""
-    trusted: frozenset[NodeId] = field(default=frozenset(), kw_only=True, repr=False)
-    """The workers whose vectors the server never clips or excludes."""
+    trusted: Collection[NodeId] = field(default=frozenset(), kw_only=True, repr=False)
+    """The workers that the server never excludes, with the norms up to which it does not clip them."""
     lone_heads: LoneHeads | None = field(default=None, kw_only=True, repr=False)
     """Gets the first updates of the honest nodes, in a simulation of gossip with "auto"."""
     _mixing: tuple[Topology | Varying, int, Weights] | None = field(default=None, init=False, repr=False)

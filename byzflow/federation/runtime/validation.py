@@ -7,7 +7,7 @@ from typing import Any
 
 from byzflow.aggregation.declared_sizes import check_sizes, describe_protection
 from byzflow.aggregation.participation import count_required_participants
-from byzflow.aggregation.rules.trusted_nodes import check_trusted
+from byzflow.aggregation.rules.trusted_nodes import check_trusted, read_trusted_norms
 from byzflow.errors import FederationError, NotEnoughSenders, SpecError, suggest_names
 from byzflow.federation.nodes import AttackNode, HonestNode, LearnerNode
 from byzflow.federation.rounds.node_context import STEPS, has_method
@@ -184,12 +184,12 @@ def _parse_sample_claim(claim: Any) -> float:
     return float(min(claim, 1e300)) if is_valid else 1.0
 
 
-def check_trusted_nodes(operator: Operator, nodes: Iterable[NodeId], run: Run) -> frozenset[NodeId]:
-    """Return the ids of `trusted_nodes`. Raises a ByzflowError for an unknown one, or if they would be ignored."""
+def check_trusted_nodes(operator: Operator, nodes: Iterable[NodeId], run: Run) -> dict[NodeId, float]:
+    """Return the norms of `trusted_nodes`. Raises a ByzflowError for an unknown id, or if they would be ignored."""
     if not isinstance(nodes, Iterable) or isinstance(nodes, str):
         raise FederationError(f"trusted_nodes must be a list of node ids, such as [3], got {nodes!r:.80}")
-    trusted = frozenset(nodes)
-    for node in trusted - run.contributors:
+    trusted = read_trusted_norms(nodes, list(nodes))
+    for node in trusted.keys() - run.contributors:
         raise FederationError(f"trusted_nodes: {node!r} is no node that trains: check the id")
     if trusted and run.centre is None:
         raise FederationError("trusted_nodes needs a server: remove it, or use the topology star")
