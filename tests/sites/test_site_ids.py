@@ -98,10 +98,17 @@ def test_a_name_that_fits_no_node_is_refused(tmp_path, settings, problem):
         make_plan(load_config(tmp_path, *settings), "star")
 
 
+def test_a_site_is_trusted_up_to_a_norm_by_its_name(tmp_path):
+    write_sites(tmp_path)
+    federation = build_federation(load_config(tmp_path, "federation.trusted_nodes={west=0.8}"), "star")
+    names = federation.observer.site_names
+    assert {names[node]: norm for node, norm in federation.state.run.trusted.items()} == {"west": 0.8}
+
+
 def test_an_attacker_without_a_site_keeps_its_id(tmp_path):
     write_sites(tmp_path)
     config = load_config(tmp_path, "nodes.count=5", "nodes.byzantine=[0]", "federation.trusted_nodes=['7']")
-    assert build_federation(config, "star").state.run.trusted == {2}
+    assert build_federation(config, "star").state.run.trusted.keys() == {2}
 
 
 def test_a_server_excludes_a_site_by_its_name(tmp_path):
@@ -120,10 +127,10 @@ def test_the_nodes_of_a_resumed_run_keep_their_sites(tmp_path):
     by_id = load_config(tmp_path, *stored, "federation.trusted_nodes=[2]")
     write_sites(tmp_path, west=300)
     resumed = build_federation(by_id, "star")
-    assert (resumed.observer.site_names, resumed.state.run.trusted) == (names, {2})
+    assert (resumed.observer.site_names, resumed.state.run.trusted.keys()) == (names, {2})
 
     del describe_checkpoint(tmp_path / "run" / "federation.safetensors").settings[SITES]  # an earlier release lacks it
     with pytest.raises(SpecError, match=r'federation.trusted_nodes = \["site 7"\]'):
         build_federation(by_id, "star")
     write_sites(tmp_path)
-    assert build_federation(by_id, "star").state.run.trusted == {2}
+    assert build_federation(by_id, "star").state.run.trusted.keys() == {2}
