@@ -7,7 +7,10 @@ from tests.guarantees.sites import MEAN, STATISTICS, VARIANCE
 
 
 def assert_bounded_steps(sites, trace):
-    """Compare each step with the largest honest update, of its round or, where the bound remembers, so far."""
+    """Compare each step with the largest honest update, of its round or, where the bound remembers, so far.
+
+    Return the steps as multiples of the bound without restored shares and trust.
+    """
     setup = sites.setup
     norms = []
     for number, model in enumerate(trace.models[:-1], 1):
@@ -21,7 +24,21 @@ def assert_bounded_steps(sites, trace):
         limits = 3 * np.maximum.accumulate(norms)
     steps = np.linalg.norm(np.diff(trace.stack("w"), axis=0), axis=(1, 2))
     assert steps.any()
-    assert (steps <= limits).all(), sites.lie
+    assert (steps <= limits + _compute_allowances(sites, trace, limits)).all(), sites.lie
+    return steps / limits
+
+
+def _compute_allowances(sites, trace, limits):
+    """Return what the attackers may add if they are trusted up to a norm, or if the loss favours them."""
+    if not sites.trusted_norm and not sites.has_complicit_loss:
+        return 0
+    senders = np.array([len(weights) for weights in trace.weights])
+    f = np.array(trace.tolerances)
+    attackers_share = len(sites.attackers) / np.maximum(senders - f, f + 1)
+    if sites.trusted_norm:
+        stretch = 6 if sites.setup.tolerates_any_minority else 3 if sites.setup.stretches_without_validation else 1
+        return stretch * sites.trusted_norm * attackers_share
+    return 6 * limits * attackers_share if sites.setup.tolerates_any_minority else 0  # 54 B for 9 B
 
 
 def assert_bounded_statistics(sites, trace):

@@ -109,6 +109,8 @@ def _make_options(sites, trace, read_model, get_id):
         options["sizes"] = {get_id(site): sites.get_size(site) for site in range(sites.n)}
     elif sites.setup.sizes not in ("equal", "unequal"):
         options["sizes"] = sites.setup.sizes
+    if sites.trusted_norm:
+        options["trusted_nodes"] = {get_id(site): sites.trusted_norm for site in sites.attackers}
     if sites.is_excluded:
         options["exclude_nodes"] = [get_id(site) for site in sites.attackers]
     return options

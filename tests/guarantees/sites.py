@@ -10,6 +10,7 @@ from tests.guarantees.setups import MOMENTA, STARS, Setup
 MEAN, VARIANCE, COUNTER = "bn.running_mean", "bn.running_var", "bn.num_batches_tracked"
 TARGET = np.linspace(-2, 2, 200).reshape(10, 20)
 STATISTICS = {MEAN: np.array([2.0, -1.0, 0.5]), VARIANCE: np.array([3.0, 0.05, 0.5])}
+BACKDOOR = np.ones(TARGET.shape) / TARGET.size**0.5
 RATE = 0.1
 PRUNING_ROUND = 3
 CLAMPED_VALUE = -0.3
@@ -54,6 +55,10 @@ class Sites:
     prunes: bool = False
     """Whether honest sites zero the first row of the weights from round 3 on, and clamp the second."""
     has_blind_loss: bool = False
+    has_complicit_loss: bool = False
+    """Whether the loss rewards only the attackers' direction."""
+    trusted_norm: float = 0.0
+    """If it is not 0, the user trusts the attackers up to it."""
 
     @property
     def n(self):
@@ -132,6 +137,8 @@ class Sites:
         changes = self.compute_changes(model, site, number)
         if self.lie == "drift":
             return changes | {"w": changes["w"] * 0.5 + 0.05}
+        if self.lie == "backdoor":
+            return self.craft_backdoor(changes, site)
         factor = {"huge": 1e3, "reversed": -3, "overshoot": 1e3, "negative": -1e3, "nan": np.nan}.get(self.lie)
         for name in changes.keys() - {COUNTER}:
             if self.lie == "noise":
@@ -139,6 +146,12 @@ class Sites:
             elif name != "w" or self.lie not in ("overshoot", "negative"):  # these keep their weight
                 changes[name] = factor * changes[name]
         return changes if self.lie == "reversed" else changes | {COUNTER: 10**6}
+
+    def craft_backdoor(self, changes, site):
+        """Send a huge step to which the honest ones are orthogonal, and huge statistics."""
+        return {name: -1e3 * change for name, change in changes.items() if name != COUNTER} | {
+            "w": 1e3 * site * BACKDOOR
+        }
 
     def is_lying(self, site):
         return bool(self.lie) and site in self.attackers
@@ -169,6 +182,8 @@ class Sites:
         return 1000.0 if self.is_lying(site) else 0.5 + 0.01 * self.spread * (site % 11)
 
     def compute_loss(self, model):
+        if self.has_complicit_loss:
+            return self.scale_error(float(np.exp(-0.01 * (BACKDOOR * model["w"]).sum())))
         targets = {"frozen": 0.01} if self.has_blind_loss else {"frozen": 0.01, "w": TARGET, **STATISTICS}
         errors = [np.square(np.float64(model[name]) - targets[name]).mean() for name in model if name in targets]
         return self.scale_error(float(sum(errors)))
