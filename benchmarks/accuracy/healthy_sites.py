@@ -182,6 +182,7 @@ class Federation(SendingGrid):
         validation, test, earlier, pool = np.split(generator.permutation(len(y)), borders)
         self.validation = x[validation], y[validation]
         self.test = x[test], y[test]
+        self.earlier = x[earlier], y[earlier]
         sizes = settings.size_ratio ** generator.permutation([0, 1, *generator.beta(0.5, 1, settings.sites - 2)])
         self.samples = []
         for size in np.ceil(sizes / sizes.sum() * min(len(pool), 300 * settings.sites)).astype(int):
