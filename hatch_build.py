@@ -1,7 +1,5 @@
 """Compiles byzflow's kernels, and describes it for a package index. Without a compiler it installs all the same."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

@@ -6,8 +6,6 @@ Pass updates as one (n, d) tensor or array, or as a list of n tensors, arrays or
 dtype and on any device. Results keep the structure, dtype and device, and inputs are never modified.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from byzflow.common.lazy import export_lazily

@@ -1,7 +1,5 @@
 """Trace wrong outputs to the client that taught them, and take its share out of a model. It is experimental."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass

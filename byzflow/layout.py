@@ -1,7 +1,5 @@
 """The form of one row: named arrays with shape and dtype. Results are brought back into this form."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field

@@ -16,8 +16,6 @@ The author of a plugin writes the one method of one kind. Its keyword-only argum
 result of `remember`, are extras of the next call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from functools import partial

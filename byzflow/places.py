@@ -1,7 +1,5 @@
 """Where an operator runs. Each answer comes from the checks of that place, and from a trial on made-up updates."""
 
-from __future__ import annotations
-
 import io
 import warnings
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The base classes of attacks that need more of a run than its updates: the training, the model or earlier rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar, Protocol

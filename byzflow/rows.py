@@ -10,8 +10,6 @@ Other kinds of rows are computed a tile at a time, so the rows between two stage
 - `Shifted`: rows minus one vector, such as models minus the model from which they started
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache

@@ -9,8 +9,6 @@
 with the expected and the actual result.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Iterable

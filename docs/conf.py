@@ -1,7 +1,5 @@
 """Sphinx: MyST pages, the furo theme, and an API reference from the docstrings. Any warning fails the build."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

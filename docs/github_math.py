@@ -1,7 +1,5 @@
 """Show formulas that are written for GitHub, whose Markdown parser changes those between plain dollar signs."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The two diagrams of method.md."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

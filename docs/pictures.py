@@ -3,8 +3,6 @@
 All of them take a few minutes. Those that show a page of byzflow need Chromium or Chrome.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

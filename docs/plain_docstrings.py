@@ -1,7 +1,5 @@
 """Show docstrings as they are written: indented text is no quotation, and `name : text` names no type."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -4,8 +4,6 @@ They are written into `docs/operators`, `docs/commands` and `docs/api` before Sp
 they changed. The committed pages get their links to them while Sphinx reads them.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from pathlib import Path

@@ -7,8 +7,6 @@ also links to its detailed page, which only Sphinx builds. `<!-- names brief` ha
 `<!-- arguments NAME -->` shows a call's arguments.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import textwrap

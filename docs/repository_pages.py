@@ -3,8 +3,6 @@
 Sphinx reads only files below `docs`. So each such file is copied to `docs/repository`, and the links lead to the copy.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

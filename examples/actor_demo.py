@@ -6,8 +6,6 @@
 For the second line, start `byzflow actor-server` first.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

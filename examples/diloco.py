@@ -6,8 +6,6 @@ One worker has wrong labels, and one reverses its update. It compares the mean w
 samples. DiLoCo: Douillard et al. (2023), https://arxiv.org/abs/2311.08105.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import torch

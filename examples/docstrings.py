@@ -8,8 +8,6 @@ the packages' names. A small pretrained model makes 384 numbers of each, which t
 file docstrings.npz. The labels are facts, not the opinion of a model.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -5,8 +5,6 @@
 Nothing is downloaded. It takes about a minute on one core. `--help` shows the options.
 """
 
-from __future__ import annotations
-
 import argparse
 from itertools import product
 from typing import Any

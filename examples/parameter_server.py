@@ -6,8 +6,6 @@ It compares the mean with a robust aggregator. Every worker runs on its own thre
 own process.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 

@@ -5,8 +5,6 @@
 It compares the mean with a robust aggregator.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 

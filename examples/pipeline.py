@@ -6,8 +6,6 @@
 An `ExecutionSession` runs many graphs in the background: see its `submit`.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import torch

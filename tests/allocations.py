@@ -1,7 +1,5 @@
 """The memory that torch allocates in a call, also inside its own operations."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """What holds for the whole suite."""
 
-from __future__ import annotations
-
 import os
 import signal
 from functools import partialmethod

@@ -1,7 +1,5 @@
 """A pytest plugin that adds the slowest files to the report of `--durations`."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import pytest

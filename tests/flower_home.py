@@ -1,7 +1,5 @@
 """A temporary home folder for Flower and Ray, and the cleanup of the processes that they leave running."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

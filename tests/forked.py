@@ -1,7 +1,5 @@
 """The children of this process, and the processes that its templates have forked."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Reads the golden vectors: inputs and expected outputs computed by brute force."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from pathlib import Path

@@ -4,8 +4,6 @@ pytest-timeout raises an error in the test, and prints the stacks of the threads
 that error. So a second timer ends the process, and pytest-xdist names the test.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import gc

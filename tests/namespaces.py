@@ -8,8 +8,6 @@ They are kernel namespaces, each held by one process, and nothing else holds the
 were killed, all that runs in there is killed, and its links and mounts are gone.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A pytest plugin that speeds up the suite: it caches entry points, and reduces garbage collection."""
 
-from __future__ import annotations
-
 import gc
 import importlib.metadata
 import sys

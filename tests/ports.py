@@ -1,7 +1,5 @@
 """Ports for the servers of tests."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -5,8 +5,6 @@ only these. A case with a socket or a process runs `--repeats` times. The other 
 many runs, since most of them differ only by an operator. `--busy N` keeps N other processes busy meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

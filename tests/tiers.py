@@ -1,7 +1,5 @@
 """A pytest plugin that keeps the quick tier quick: it shortens sweeps, and fails unmarked tests with processes."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

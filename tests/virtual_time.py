@@ -1,7 +1,5 @@
 """A clock for deadlines within one event loop. Computing takes no time on it, so a stall changes no result."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from collections.abc import Coroutine

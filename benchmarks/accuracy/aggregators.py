@@ -5,8 +5,6 @@
 The arguments are those of `byzflow benchmark`. Without any, it only writes the pages.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -6,8 +6,6 @@ its attack that moves the receiver most. A cell is the mean squared distance to 
 is perfect, 1 as bad as no averaging. It takes 40 seconds of one core.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A Flower grid on a simulated clock, for the benchmark and the tests of stragglers."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator

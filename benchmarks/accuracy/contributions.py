@@ -6,8 +6,6 @@ Without `--tuning`, it runs the held-out tasks and seeds. It needs transformers,
 tuning images.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """The federation of `benchmarks.accuracy.contributions`: its clients' data, its rounds, and the complaints about it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import hypot

@@ -4,8 +4,6 @@ The pretrained models come from the Hugging Face Hub. Only their top is trained,
 computed once. The texts are sentences from the docstrings of installed packages.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ published: the worst published attack, of either sign. evasion: attackers that r
 late: attacks that begin after 150 of 300 rounds. healthy: nobody is faulty.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

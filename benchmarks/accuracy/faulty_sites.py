@@ -1,7 +1,5 @@
 """The federations of `healthy_sites`, in which the first sites are faulty."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

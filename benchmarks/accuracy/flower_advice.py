@@ -6,8 +6,6 @@
 A rollback is good if the resumed model holds no faulty update, and no honest client is excluded.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

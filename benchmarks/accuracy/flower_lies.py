@@ -6,8 +6,6 @@ attack. Cells are the mean test accuracy in % after a quarter of the rounds, and
     python -m benchmarks.accuracy.flower_lies
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import random

@@ -5,8 +5,6 @@ Byzantine. A cell is the test accuracy in per cent after the last round. `alone`
 without attack, and `off` the largest difference of any weight between that and `Robust(strategy, "mean")`.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -3,8 +3,6 @@
 python -m benchmarks.accuracy.gossip_compression [--seed 1] [--count 12] [--mixes 16] [--json]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

@@ -1,7 +1,5 @@
 """`python -m benchmarks.accuracy.gossip_drift PART`: gossip with and without the drift test."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import AsyncExitStack

@@ -6,8 +6,6 @@ Peer 3 reverses its updates, and peer 1 is killed and restarted. The text is tha
 It needs Linux, root, transformers and 16 GB of memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

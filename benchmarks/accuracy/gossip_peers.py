@@ -6,8 +6,6 @@ Each federation has equal or unequal sites, and is trained healthy, with a fifth
 minority that is grossly faulty. The peers are threads, on loopback. All methods get the sizes where these differ.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import json

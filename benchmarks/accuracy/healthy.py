@@ -5,8 +5,6 @@
 The federations vary in their sites' number, sizes, labels and absences, and in model and strategy.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -1,7 +1,5 @@
 """Flower federations drawn from a seed, with unequal, absent and restarted sites. NumPy keeps their training quick."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The tasks of `benchmarks.accuracy.verdicts` in which several large sites take many more steps than the others."""
 
-from __future__ import annotations
-
 import gc
 import math
 from collections.abc import Callable

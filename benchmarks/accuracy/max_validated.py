@@ -5,8 +5,6 @@
 Cells are the mean score, and the percentage of faulty clients that become suspect. Of attacks, a task's worst counts.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -5,8 +5,6 @@ python -m benchmarks.accuracy.misnumbered_classes SEED [SEED ...]
 Each seed draws 20 tasks. In each case, the first site or the server's validation data differ from the rest.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from typing import NamedTuple

@@ -6,8 +6,6 @@ Each run has the aggregator, the f and the inputs that this line chooses, whatev
 results go to benchmarks/results/no_arguments.jsonl. `benchmarks.accuracy.aggregators` then writes the tables.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -5,8 +5,6 @@
 Each site has other labels for the digits, so a head must be trained by its own site.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import random

@@ -5,8 +5,6 @@ python -m benchmarks.accuracy.presets
 Runs that are done are not trained again: their databases are in the folder `build/experiments`.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

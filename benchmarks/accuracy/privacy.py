@@ -5,8 +5,6 @@ The noise is set by Opacus's accountant. It is seeded here, so that the table ca
 package `mnist1d` for its data.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -7,8 +7,6 @@ mean. A cell is the test accuracy in per cent, as the mean of the seeds. The noi
 vary from run to run. Needs `flwr[dp]`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Iterable

@@ -5,8 +5,6 @@
 Each federation is trained healthy, with a fifth of its sites faulty, and with 30 to 45 % grossly or mildly faulty.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -6,8 +6,6 @@ Cells are mean final accuracies. The oracle averages the honest updates. With --
 the server has no validation data.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -1,7 +1,5 @@
 """A base for simulated grids that lose or change messages in `send_and_receive`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -6,8 +6,6 @@ test accuracy in %.
     python -m benchmarks.accuracy.stragglers
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import math

@@ -5,8 +5,6 @@
 Cells are the final accuracy, and the share of other classes' test images that a trigger turns into class 0.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

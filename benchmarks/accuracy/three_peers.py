@@ -5,8 +5,6 @@
 Each federation is trained healthy, with a fault from round 1, and with that fault from the middle of the run.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import random

@@ -7,8 +7,6 @@ samples: the size of the validation set. given-f: extremely non-IID sites, with 
 groups: attacks on the group test, and honest groups. one-class: clients that give one class a wrong label.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from dataclasses import replace

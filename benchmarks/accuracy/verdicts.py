@@ -7,8 +7,6 @@ with two classes and very unequal prevalence, and 36 with several large sites. T
 losses, whose levels differ widely.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import sys

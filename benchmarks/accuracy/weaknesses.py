@@ -5,8 +5,6 @@
 Cells are points behind the oracle: the mean, and the range over the seeds.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

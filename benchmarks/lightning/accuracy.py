@@ -10,8 +10,6 @@ couples them. Their cells are the validation loss above that of the oracle, the 
 Those of backdoors are the success of the trigger.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

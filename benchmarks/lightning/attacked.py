@@ -3,8 +3,6 @@
 The task is `digits`, and rank 0 attacks. `monitored_mean` is the rule of "auto" without its test for a lasting bias.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from dataclasses import replace

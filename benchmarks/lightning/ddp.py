@@ -9,8 +9,6 @@ reduction after it. The contestants take turns within one run; a ratio is the me
 over that of plain DDP with the same dtype in the same round. Every rank has one thread.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

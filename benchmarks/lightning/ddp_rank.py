@@ -1,7 +1,5 @@
 """One rank of `ddp`: `torchrun -m benchmarks.lightning.ddp_rank FILE D ROUNDS DTYPES [NAME ...]`."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import json

@@ -8,8 +8,6 @@ gradients, and the aggregator gets their Gram matrix and their sketch directly, 
 With `--dependent`, four ranks use their samples for several steps, and rank 0 is healthy or has a fault.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Faults of single ranks, and attackers that know the aggregator, its state and all honest gradients."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

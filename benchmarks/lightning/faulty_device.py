@@ -1,7 +1,5 @@
 """A simulated device whose kernels round at random or compute wrongly. It acts below the model and below autograd."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any, NamedTuple

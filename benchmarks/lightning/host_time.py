@@ -4,8 +4,6 @@ The ranks use the CPU and gloo, with one thread each. A figure is the CPU time o
 ranks and the median of the steps. Plain and robust steps take turns, so a busy machine slows both.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

@@ -5,8 +5,6 @@ the packets in each direction. It also takes CPU time, and makes TCP repeat pack
 This needs root on Linux, and Debian's iproute2, vde-switch and vde-wirefilter.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import json

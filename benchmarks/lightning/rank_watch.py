@@ -8,8 +8,6 @@ and as `RobustReducer` does with each of two aggregators. The training takes the
 the hardware are added to copies of the gradients, so that one training serves all of them.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -7,8 +7,6 @@ One process computes the gradients of all ranks, and aggregates them as `RobustR
 hold no rare sample. The baseline is plain DDP with healthy ranks. Choose a rule on the tuning tasks alone.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

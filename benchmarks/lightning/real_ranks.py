@@ -1,7 +1,5 @@
 """Trains a task on real ranks with gloo: with plain DDP, or through `RobustReducer`."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -8,8 +8,6 @@ python -m benchmarks.lightning.replay overhead --json FILE
 python -m benchmarks.lightning.replay memory
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import json

@@ -6,8 +6,6 @@
 All parts share one start of the ranks, which are forks of this process and talk over gloo.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import hashlib

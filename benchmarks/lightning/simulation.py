@@ -1,7 +1,5 @@
 """Data-parallel training in one process, which aggregates the gradients of all ranks as the reducer does."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

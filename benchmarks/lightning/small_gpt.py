@@ -1,7 +1,5 @@
 """A small GPT that learns Python's standard library byte by byte, for measurements with simulated or real ranks."""
 
-from __future__ import annotations
-
 import math
 import sysconfig
 from collections.abc import Iterator

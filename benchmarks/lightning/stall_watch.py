@@ -3,8 +3,6 @@
 This process is rank 0, and serves the store. A second one posts for all other ranks in turn.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

@@ -1,7 +1,5 @@
 """Small data-parallel trainings. Aggregators are tuned on `TUNING`, and results are reported on `HELD_OUT`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import cache, partial

@@ -8,8 +8,6 @@ Without a NAME, it takes the ten tables that had no part in the choice of the me
 rows of `byzflow run`.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

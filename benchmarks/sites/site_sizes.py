@@ -4,8 +4,6 @@ A `Federation` with the default aggregator and f = 1 trains a logistic regressio
 Each other site has its own mix of classes, drawn from a Dirichlet distribution. The second largest site may attack.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

@@ -6,8 +6,6 @@ A step waits instead of computing, so the peers need few cores. It takes `--step
 slow peer. Times count from the first round. The accuracy is the mean over the honest peers' own models.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

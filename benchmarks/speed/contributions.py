@@ -1,7 +1,5 @@
 """`python -m benchmarks.speed.contributions`: the time that `contributions=True` adds to a round of `RobustServer`."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from functools import partial

@@ -4,8 +4,6 @@ The rows are on the second device of the tests. Triton's interpreter runs the ke
 An operation of torch counts all its arguments and results, so `x @ x.T` reads x twice. Views are no operations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial

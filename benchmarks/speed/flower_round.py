@@ -4,8 +4,6 @@ It is the section `flower` of `benchmarks.speed.operators`, with its options, on
 what is done once an array counts too.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

@@ -8,8 +8,6 @@ gossipy   the same nodes in gossipy, if it is installed; a node sends to one oth
 Messages are model vectors that a node receives and aggregates. All of it on one thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -5,8 +5,6 @@
 Each peer is a process with one thread, on loopback and without TLS. Both calls alternate. It needs Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@
 It needs Linux and two idle cores. Each case runs once, in a new process. The exit code is 1 if results differ.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

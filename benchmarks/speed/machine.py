@@ -1,7 +1,5 @@
 """What it ran on: processor, memory, versions, and the path that byzflow's kernels take."""
 
-from __future__ import annotations
-
 import os
 import platform
 from importlib.metadata import PackageNotFoundError, distributions, version

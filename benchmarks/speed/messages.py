@@ -6,8 +6,6 @@ network         the same messages without rounds or rules: sent, checked at both
 --dtype         in place of these: a star of 11 nodes under the default aggregator, for each dtype and for bits = 16
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

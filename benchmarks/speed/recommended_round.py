@@ -4,8 +4,6 @@ It times `aggregate_train`, from the encoded replies of healthy clients to the n
 the validation loss. The strategies take turns. The test of the loss ends within the warm-up rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -1,7 +1,5 @@
 """`python -m benchmarks.speed.rule_cost`: the time and memory of a rule, beside `arc | caf`."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

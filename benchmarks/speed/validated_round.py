@@ -4,8 +4,6 @@ It times `aggregate_train` with a `ValidationLoss` of a pretrained ResNet-18 or 
 transformers, and the models from Hugging Face. The test of the loss, which ends in the first rounds, is left out.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

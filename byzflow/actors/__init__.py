@@ -1,7 +1,5 @@
 """Actors: objects and calls on workers, which are threads, processes or other machines."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from byzflow.common.lazy import export_lazily

@@ -9,8 +9,6 @@ A peer names them as "module:name", or by their entry point. The rights always c
 object. Otherwise a peer could use the methods of a returned array, some of which write files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections import Counter

@@ -1,7 +1,5 @@
 """The contract of a backend: one worker that holds objects and runs calls."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Self

@@ -1,7 +1,5 @@
 """Calls whose result another thread or event loop awaits, and groups of tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator

@@ -3,8 +3,6 @@
 On Linux a child is a fork, see `template`. Elsewhere it is a new interpreter, which needs seconds to load torch.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -10,8 +10,6 @@ AssertionError with the broken rule. The checks run the functions and the class 
 that only accepts names must register those in `NAMED`, whose names therefore never change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """`cuda:N`: a thread worker with its own GPU and stream. Without a GPU it uses the CPU."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The folders of an actor server from which the runs of its peers may read."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

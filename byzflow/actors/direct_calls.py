@@ -3,8 +3,6 @@
 That halves the time of a short call. The event loop stays free for messages, pings and cancellations.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

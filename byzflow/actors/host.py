@@ -1,7 +1,5 @@
 """The inside of every worker: objects, calls on them, and mailboxes that only the worker can read."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

@@ -1,7 +1,5 @@
 """Workers for programs that need a process of their own: they seed global generators, and may crash or hang."""
 
-from __future__ import annotations
-
 import os
 import warnings
 from collections.abc import Mapping

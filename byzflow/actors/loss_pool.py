@@ -1,7 +1,5 @@
 """The option `pool` of a server with `server_loss`: the aggregator stays in the server, and workers compute losses."""
 
-from __future__ import annotations
-
 import pickle
 import random
 from collections.abc import Callable, Iterable, Mapping

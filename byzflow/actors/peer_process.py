@@ -7,8 +7,6 @@ its own process, which can be killed at any moment.
     process   serves each link by a fresh worker, or by an earlier one that waited for its peer
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """A pool of workers of one or several kinds. Each call goes to the first free worker that fits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Iterator, Sequence

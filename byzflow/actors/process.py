@@ -1,7 +1,5 @@
 """`process:`: a worker in its own process, which shares tensors with this one and ends with it."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

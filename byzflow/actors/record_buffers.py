@@ -1,7 +1,5 @@
 """The buffers of state dicts whose weights are on workers. They get the result of `byzflow.aggregate`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any

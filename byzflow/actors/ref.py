@@ -1,7 +1,5 @@
 """Handles for objects on workers."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Self
 

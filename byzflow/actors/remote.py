@@ -1,7 +1,5 @@
 """Both ends of a worker that is reached over a link: the requests of its owner, and its answers."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence

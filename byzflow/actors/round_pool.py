@@ -1,7 +1,5 @@
 """The option `pool` of `Robust`, `RobustServer` and `VirtualWorkers`: a worker aggregates each round."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import weakref

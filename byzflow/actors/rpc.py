@@ -1,7 +1,5 @@
 """Requests and answers over a link, in both directions at once."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

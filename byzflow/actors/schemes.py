@@ -1,7 +1,5 @@
 """The backends that belong to URL schemes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pkgutil import resolve_name
 from typing import Any

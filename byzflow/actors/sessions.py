@@ -1,7 +1,5 @@
 """Sessions: workers that wait for their peer to dial again after a link ended."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A unit of work for a worker, and the distribution of many units."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ entry point of the group `byzflow.remote` or by its argument `allow`. Unless the
 and both sides check the other's certificate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@ Loading takes seconds, a fork takes milliseconds. The owner itself is never fork
 torch, gRPC or Ray.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """`thread:`: a worker in a thread of this process. Nothing is copied, and functions share the interpreter's lock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ returns this tile's part of the next sum, and brings the total of the previous o
 connection ends, the thread that waits for a total gets an error. So nothing keeps running after the call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Mapping, Sequence

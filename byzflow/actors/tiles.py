@@ -5,8 +5,6 @@ this process, in the order of the coordinates, and returned to all workers. No w
 one, and rows that workers hold stay there.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

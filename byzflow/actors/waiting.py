@@ -3,8 +3,6 @@
 Calls go by arrival. Only a graph that holds too much memory lets its own steps overtake each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Collection

@@ -3,8 +3,6 @@
 A host is the code that runs the rounds: a federation, a sweep, Flower, Lightning or a benchmark.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace

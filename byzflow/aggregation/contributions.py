@@ -1,7 +1,5 @@
 """The sum of each client's updates as they counted: clipped and weighted. A receiver books its rounds here."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Collection, Mapping, Sequence

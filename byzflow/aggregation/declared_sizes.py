@@ -13,8 +13,6 @@ centre by at most their share of that distance. Over many rounds, that can still
 A `ClampedMixing` with the extra `declared_sizes` weighs the updates itself: the sizes also explain their lengths.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace

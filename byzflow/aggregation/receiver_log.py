@@ -1,7 +1,5 @@
 """The lines that a receiver logs during a round. What follows from a round's record is in `verdicts/round_log`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from logging import INFO, WARNING, getLogger
 from typing import Any, ClassVar

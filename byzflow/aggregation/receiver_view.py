@@ -1,7 +1,5 @@
 """What a receiver shows of itself to the steps of its round, which therefore cannot assign to it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """One figure from the scores that participants report of themselves."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -4,8 +4,6 @@ A file has the safetensors format. Its header holds the nested mapping as JSON, 
 written as a whole or not at all.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """`ValidationLoss`: a `server_loss` from a model, its validation data and its criterion."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set

@@ -1,7 +1,5 @@
 """The cells of the benchmark that are left to train: on workers, and into a database."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import warnings

@@ -1,7 +1,5 @@
 """Plans the cells of drawn tasks, which `cells` trains and stores."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from byzflow.aggregation.participation import count_required_participants

@@ -1,7 +1,5 @@
 """The file of a Flower run that may be shared: the arrays that travel, and nothing about single clients."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from pathlib import Path

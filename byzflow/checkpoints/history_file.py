@@ -3,8 +3,6 @@
 Lines are only appended. A checkpoint keeps the length and the digest of the part that belongs to it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time

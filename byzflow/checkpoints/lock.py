@@ -1,7 +1,5 @@
 """A checkpoint belongs to one run at a time. That run holds a lock, and removes what killed runs have left."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 from collections.abc import Callable

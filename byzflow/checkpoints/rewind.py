@@ -1,7 +1,5 @@
 """A new folder that resumes from a kept round of a run."""
 
-from __future__ import annotations
-
 import filecmp
 import os
 import shutil

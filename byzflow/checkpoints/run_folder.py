@@ -3,8 +3,6 @@
 The kept rounds lie in a folder beside the newest checkpoint. Each is a second name of the file that its round wrote.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 import threading

@@ -1,7 +1,5 @@
 """`byzflow actor-server`: run workers on this machine for trusted clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """`byzflow advise`: whether a graph withstands Byzantine nodes, and the edges that help."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

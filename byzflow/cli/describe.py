@@ -1,7 +1,5 @@
 """`byzflow describe`: write the description of the data as a file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """`byzflow doctor`: check the packages and the plugins, and try an aggregation, a worker and the kernels."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

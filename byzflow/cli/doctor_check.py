@@ -1,7 +1,5 @@
 """One line of `byzflow doctor`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal

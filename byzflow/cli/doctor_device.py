@@ -3,8 +3,6 @@
 The report is made to be sent to others. It names no user, host, path, or plugin of another package.
 """
 
-from __future__ import annotations
-
 import getpass
 import logging
 import platform

@@ -1,7 +1,5 @@
 """`byzflow doctor --device --ranks`: start the ranks of `byzflow_lightning.rank_check`, and collect their checks."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

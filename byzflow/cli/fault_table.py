@@ -1,7 +1,5 @@
 """The faults of the ranks of a training, as `byzflow audit` shows them."""
 
-from __future__ import annotations
-
 import click
 import msgspec
 

@@ -1,7 +1,5 @@
 """`byzflow keys`: make keys, and trust those of other hosts."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`byzflow ledger`: check recorded rounds."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """`byzflow list`: the installed operators."""
 
-from __future__ import annotations
-
 import json
 import re
 

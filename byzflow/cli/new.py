@@ -4,8 +4,6 @@ Each template is a folder with a working project, so ruff and the tests check it
 the copy.
 """
 
-from __future__ import annotations
-
 import keyword
 import re
 import shutil

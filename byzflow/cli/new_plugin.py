@@ -1,7 +1,5 @@
 """`byzflow new plugin NAME`: a package with an aggregator of your own, and its tests."""
 
-from __future__ import annotations
-
 from importlib.resources import files
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`byzflow rewind`: list the kept checkpoints of a server, or make a folder that resumes from one of them."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

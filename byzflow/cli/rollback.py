@@ -1,7 +1,5 @@
 """The work of `byzflow rewind`."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping, Sequence

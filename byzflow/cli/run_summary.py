@@ -1,7 +1,5 @@
 """The result of a run: metrics of the model, weights of the nodes, and rejected nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, field

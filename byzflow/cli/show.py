@@ -1,7 +1,5 @@
 """`byzflow show`: describe one operator."""
 
-from __future__ import annotations
-
 import json
 
 import click

@@ -1,7 +1,5 @@
 """The standard output of a command that prints data. Plugins and users' code print to standard error meanwhile."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

@@ -1,7 +1,5 @@
 """`byzflow theory`: show the proven bounds of aggregators."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

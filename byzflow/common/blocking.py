@@ -1,7 +1,5 @@
 """Coroutines behind synchronous calls, also where an event loop is already running, as in a notebook."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

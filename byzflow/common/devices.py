@@ -1,7 +1,5 @@
 """Choosing and naming the device that computes. Any device but the CPU counts as a GPU."""
 
-from __future__ import annotations
-
 import re
 
 import torch

@@ -1,7 +1,5 @@
 """The global random generators of torch, numpy and Python, which users' code draws from."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager

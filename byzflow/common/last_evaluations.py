@@ -1,7 +1,5 @@
 """The mean of the last evaluations of a run, for `metrics.mean_of_last`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ packages for Lightning, Flower and Ray. A release of a library may drop a name w
 fail in the middle of a run, and writing or overriding it would do nothing.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

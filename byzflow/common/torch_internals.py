@@ -3,8 +3,6 @@
 So where a function reads a name with a default, only this object lacks it, and not the installed torch.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """The description of the data as a TOML file that people read and change."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

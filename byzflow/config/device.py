@@ -1,7 +1,5 @@
 """The device of a configuration, for nodes in this process and on workers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

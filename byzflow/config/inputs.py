@@ -1,7 +1,5 @@
 """The changes that a configuration makes to the inputs: `data.standardize` and `training.augment`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

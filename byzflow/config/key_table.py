@@ -1,7 +1,5 @@
 """The keys of a configuration file as a table, from the structs that read it."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The nodes of a configuration: their model, their part of the data, and their attacks."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """The model "linear" in a configuration: the settings that it refuses, and its result."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import median

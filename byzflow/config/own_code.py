@@ -1,7 +1,5 @@
 """The user's own functions and classes, which a file names as `module:attr`."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The keys and the data that made a run's model. A finished run gives that model to no others."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

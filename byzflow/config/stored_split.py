@@ -3,8 +3,6 @@
 The settings alone do not show that: the names of files decide too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

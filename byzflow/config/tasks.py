@@ -1,7 +1,5 @@
 """The task of a configuration, and the test data, names and classes of its sites."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Typed values from TOML, YAML or JSON files. Every error names the file, the key and the next step."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

@@ -4,8 +4,6 @@ The first pass measures three norms of each array, and the second one clips and 
 both in place.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, partial

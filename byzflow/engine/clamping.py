@@ -4,8 +4,6 @@ The first pass sums the Gram and two powers of each row's values. The second one
 On the CPU, clamping.h does that in place. With torch, and so on a GPU, the powers take one more reading of the rows.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 No pass waits for the device before its end, and then it fetches all that the host needs in one copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
 

@@ -4,8 +4,6 @@ A tile covers several leaves of one dtype, and one operation reads it. The leave
 operation writes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import torch

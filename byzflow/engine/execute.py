@@ -8,8 +8,6 @@
 - pivots, column rules whose result is one more point: computed a tile at a time, within the Gram pass.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

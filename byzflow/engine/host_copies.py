@@ -3,8 +3,6 @@
 So each operator keeps its accuracy, also one of a plugin, and needs no second way for such a device.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from itertools import accumulate, groupby

@@ -5,8 +5,6 @@ processors; BYZFLOW_KERNELS names another than the best. Where there is none (no
 or BYZFLOW_KERNELS=torch, the passes run on torch operations instead.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import platform

@@ -5,8 +5,6 @@ again. If the result is then longer than the own model and the (f + 1)-th longes
 these two. So with at most f attackers, it is never longer than the longest honest model.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable
 

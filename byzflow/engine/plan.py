@@ -1,7 +1,5 @@
 """The expected cost of an operator: its passes over the rows, with bytes, operations and time."""
 
-from __future__ import annotations
-
 import timeit
 from dataclasses import dataclass
 from functools import cache

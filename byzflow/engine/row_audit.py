@@ -1,7 +1,5 @@
 """The part of an audit that needs the rows: shares in a coordinate-wise rule, and distances."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 

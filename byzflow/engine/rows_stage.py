@@ -1,7 +1,5 @@
 """Run the last stage of a chain if it is a `RowsOperator`, which reads the rows itself."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

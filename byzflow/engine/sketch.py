@@ -4,8 +4,6 @@ A coordinate's sign and bucket depend only on its array, and on its index there.
 that of the whole rows, however these are divided, and can travel with the Gram matrix.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

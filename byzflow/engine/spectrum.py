@@ -3,8 +3,6 @@
 spectrum.c does the work. The NumPy code runs without compiled kernels, and for ledgers with a sum order below 4.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ The operator is the same as for a single problem. A class that is `stackable` fi
 call; the others are called for each. Column rules take the problems side by side, as more columns.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

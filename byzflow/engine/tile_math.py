@@ -1,7 +1,5 @@
 """The work of the passes on one tile, with operations of torch, on any device."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

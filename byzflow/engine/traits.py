@@ -1,7 +1,5 @@
 """What an aggregator asks of the engine and a server, and what it reports to them. `byzflow.operators` exports it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ The weights of all stages are joined to one mixing of the input rows, and the Gr
 between two stages are never computed. One problem and a stack of problems take the same steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ weiszfeld.c takes the same steps for few rows. The NumPy code also runs without 
 or Inf, and for ledgers with a sum order below 4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from struct import pack
 from typing import Any

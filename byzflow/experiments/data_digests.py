@@ -1,7 +1,5 @@
 """Digests of the encoded data of runs. The id of a run has the bytes of its files, but not how a version read them."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Hashable
 from threading import Lock

@@ -1,7 +1,5 @@
 """Find the cells of a sweep that train differently, because a default depends on a key that the sweep varies."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any

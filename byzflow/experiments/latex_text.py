@@ -1,7 +1,5 @@
 """Users' text in one line, and as LaTeX that prints it."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 

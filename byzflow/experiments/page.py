@@ -1,7 +1,5 @@
 """The page of a sweep: heat maps and curves in one HTML file without scripts."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The parts of a report that a paper needs: a plain table, the setting in words, and the references."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path

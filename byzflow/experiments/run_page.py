@@ -1,7 +1,5 @@
 """The page of one run: its verdict, the weights and metrics by round, and its settings."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The stored values of runs: which metrics a report shows, of which round, and their mean over seeds."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ The verdict's sentences quote medians, and a median is one site's figure. So thi
 source, and shows of the other sites only `compute_middle_mean`.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The look that all pages, tables and figures share. It imports no torch, so the page of one run is written at once."""
 
-from __future__ import annotations
-
 from html import escape
 
 from byzflow.common.metric_names import RECALL, get_base_name, is_unit_interval_metric

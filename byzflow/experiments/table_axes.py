@@ -1,7 +1,5 @@
 """The keys of a sweep as the rows, columns and titles of its tables."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import product
 from typing import Any

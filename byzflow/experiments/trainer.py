@@ -1,7 +1,5 @@
 """Train runs of a sweep: on workers, and into its store."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

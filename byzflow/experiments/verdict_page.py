@@ -1,7 +1,5 @@
 """The verdict of a run as HTML, and the pictures of shares and losses by round."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from html import escape

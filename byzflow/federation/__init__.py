@@ -1,7 +1,5 @@
 """Nodes that train together, around a server or over any graph without one."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from byzflow.common.lazy import export_lazily

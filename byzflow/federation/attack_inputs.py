@@ -1,7 +1,5 @@
 """The attack of one node of a federation, with the inputs that it needs beside the vectors of a round."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace

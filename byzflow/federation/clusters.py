@@ -7,8 +7,6 @@ There are three ways to form them:
     Federation(nodes, "cluster:3", ...)                     # count=3, never regrouped
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """A site that trains the model "linear"; see `byzflow.learning.linear_solver`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor, nn

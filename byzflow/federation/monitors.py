@@ -1,7 +1,5 @@
 """Programs in which people watch runs: Prometheus, TensorBoard and MLflow. Each needs its own package."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

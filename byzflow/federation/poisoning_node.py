@@ -1,7 +1,5 @@
 """The node of an attack that steers its own training, such as `neurotoxin`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The programs that nodes run. A program describes each round as one node sees it. Write your own in the same way."""
 
-from __future__ import annotations
-
 from byzflow.federation.rounds.node_context import NodeContext
 
 

@@ -1,7 +1,5 @@
 """The last metrics of a run by class and by site, as plain data and as text."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The rules with which a run begins. `Federation` and the nodes in processes call the same ones."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from byzflow.aggregation.rules.choice import Group

@@ -4,8 +4,6 @@ A site in another process only claims its metrics. Their size and range are chec
 2f + 1 sites.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from statistics import fmean

@@ -1,7 +1,5 @@
 """byzflow's own operators as steps of a graph."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The memory that a graph's results hold, and the order of steps that frees it soonest."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

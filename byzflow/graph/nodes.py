@@ -1,7 +1,5 @@
 """Graph inputs, nodes, and the graph itself, which is validated on construction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter

@@ -1,7 +1,5 @@
 """A session that runs graphs in the background."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import threading

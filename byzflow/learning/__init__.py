@@ -1,7 +1,5 @@
 """Local learning: one model, its data and its training steps, without other nodes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from byzflow.common.lazy import export_lazily

@@ -1,7 +1,5 @@
 """Endless batches whose order depends only on a seed and a position. Without a seed, nobody can repeat it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sized
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Labelled data by name, split into training and test sets. Nothing is ever downloaded."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import cache, partial

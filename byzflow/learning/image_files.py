@@ -1,7 +1,5 @@
 """Readers for the IDX files of MNIST and EMNIST, and for CIFAR's files. They check headers and sizes first."""
 
-from __future__ import annotations
-
 import gzip
 import math
 import pickle

@@ -4,8 +4,6 @@ Each site sends the gradient of its summed loss, with its share of the ridge ter
 gradient of the pooled fit, whatever the sites' sizes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

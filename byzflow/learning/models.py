@@ -1,7 +1,5 @@
 """Models by name, for configurations. Equal seeds give equal weights."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

@@ -4,8 +4,6 @@ Results are equal, bit by bit, on a server and its workers, whatever their machi
 rounded separately: a fused operation such as `add(alpha=...)` rounds once on some processors and twice on others.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace

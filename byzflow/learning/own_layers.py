@@ -1,7 +1,5 @@
 """The layers of byzflow's models that torch does not have. None has weights of its own, or draws random numbers."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

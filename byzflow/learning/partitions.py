@@ -1,7 +1,5 @@
 """Seeded ways to divide a data set among nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
 

@@ -1,7 +1,5 @@
 """Random numbers that depend only on names and counts, or on nothing, also for code that uses global generators."""
 
-from __future__ import annotations
-
 import random
 import secrets
 from collections.abc import Iterator

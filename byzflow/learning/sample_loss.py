@@ -1,7 +1,5 @@
 """The loss of any model on fixed samples, by which a server compares models."""
 
-from __future__ import annotations
-
 import math
 from copy import deepcopy
 

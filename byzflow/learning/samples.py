@@ -1,7 +1,5 @@
 """Raw samples as a reader returns them: named columns or images, before a description encodes them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The task of a model, a classification or a regression, and the loss that trains it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

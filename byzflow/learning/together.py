@@ -1,7 +1,5 @@
 """Gradients of many small networks as one computation. They are equal to those of autograd, up to rounding."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 

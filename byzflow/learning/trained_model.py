@@ -1,7 +1,5 @@
 """A trained model with the description of its data: it takes raw rows or images, and gives classes or numbers."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Mapping, Sequence

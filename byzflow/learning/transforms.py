@@ -1,7 +1,5 @@
 """Changes of the inputs: standardisation of all samples, and random crops and flips of training batches."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -1,7 +1,5 @@
 """The weights and limits of `adaptive_gossip` while fewer than 2f + 1 peers train, and after one returns."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 

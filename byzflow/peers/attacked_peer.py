@@ -1,7 +1,5 @@
 """A gossip peer that sends an attack in place of its update, to test a job."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from logging import getLogger

@@ -1,7 +1,5 @@
 """How a peer follows others of which f may lie: the round that the run has reached, and its model."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any

@@ -7,8 +7,6 @@ travels only if its digest differs from the receiver's.
 Coding runs on other threads than the network, whose heartbeats must go on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math

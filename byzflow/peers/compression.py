@@ -5,8 +5,6 @@ other rule. So each receiver keeps one copy for each sender, and the mixer gets 
 Any code stands for a model that its sender could also have sent whole, so the bounds of the rules hold.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple

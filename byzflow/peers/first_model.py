@@ -1,7 +1,5 @@
 """The model with which peers begin a run, although their seeds may differ."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from logging import getLogger
 

@@ -1,7 +1,5 @@
 """The connections of one node to those in other processes: who is there, waiting for them, and why one is absent."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

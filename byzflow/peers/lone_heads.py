@@ -1,7 +1,5 @@
 """The refusal of a head for each node, at a host of gossip that sees the update of every node."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from typing import Any

@@ -6,8 +6,6 @@ A peer that connects later gets MIXED, the model from which the sender's next ro
 Before any state, each peer sends RESUMED: the mixes of its save, and once it has joined, the number that it has taken.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

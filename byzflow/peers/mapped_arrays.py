@@ -1,7 +1,5 @@
 """Arrays in temporary files, which the system can move out of memory. They have no name, so none is left behind."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import tempfile

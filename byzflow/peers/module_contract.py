@@ -1,7 +1,5 @@
 """The terms of peers that send their arrays by position, and must therefore have them in one order."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from logging import getLogger
 from typing import Any

@@ -1,7 +1,5 @@
 """The part of a user's module that gossip peers exchange, as flat copies on the CPU."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate, compress, pairwise, starmap

@@ -1,7 +1,5 @@
 """Warnings and a refusal for arrays that gossip does not make common, or whose training it discards."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping, Sequence
 from itertools import compress

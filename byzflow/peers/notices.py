@@ -3,8 +3,6 @@
 A notice is a claim, so it never changes a mix. It only reaches the log and the verdict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from logging import getLogger

@@ -1,7 +1,5 @@
 """The rounds of a peer, for its log, its audit file and its verdict."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from logging import getLogger

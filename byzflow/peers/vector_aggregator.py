@@ -1,7 +1,5 @@
 """The flat vectors that a node of a federation, or a peer, hands to its receiver."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The reader of all files that a run writes, also while they grow: rounds, the audit of Flower, or faults of ranks."""
 
-from __future__ import annotations
-
 import json
 import math
 import warnings

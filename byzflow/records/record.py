@@ -1,7 +1,5 @@
 """The record of one round, by node id. A receiver returns it, and its host adds what only the host knows."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TypedDict

@@ -1,7 +1,5 @@
 """The record of a round in the terms of Flower, and its line in an audit."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Iterable, Mapping

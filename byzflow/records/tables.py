@@ -3,8 +3,6 @@
 Otherwise each round would repeat the reasons against all absent members, in the audit's file and in memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The `audit_file` of a `RobustServer` or a peer: a line for each round, each round once also after a resume."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Check whether a graph withstands malicious nodes, and find its weakest nodes and edges that help."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import asdict, dataclass
 from typing import Any, Literal, NamedTuple

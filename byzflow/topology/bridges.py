@@ -1,7 +1,5 @@
 """The edges that join two clusters of a graph. The models at their ends differ by nature, and need that edge most."""
 
-from __future__ import annotations
-
 from statistics import median
 
 from byzflow.topology.graph import Node, Topology

@@ -1,7 +1,5 @@
 """Graphs in files: lists of edges, tables, matrices, and the formats of other programs."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

@@ -1,7 +1,5 @@
 """Reads a graph from any source that is not a function of the round: a name, a file, a matrix or edges."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeGuard

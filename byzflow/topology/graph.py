@@ -1,7 +1,5 @@
 """Topology: a graph of nodes as an immutable, versioned value."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

@@ -3,8 +3,6 @@
 Row i of W sums to 1, with w_ii = 1 - sum_j w_ij. Degrees come from the shared graph, never from a claim of a peer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property

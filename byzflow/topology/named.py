@@ -4,8 +4,6 @@ A function NAME_edges serves the spec NAME, and has its parameters. Random graph
 until one is connected, at most MAX_DRAWS times.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping

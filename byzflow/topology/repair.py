@@ -1,7 +1,5 @@
 """Changes of a graph after a node leaves or joins."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from itertools import pairwise
 from statistics import median_low

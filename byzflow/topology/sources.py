@@ -1,7 +1,5 @@
 """Graphs from matrices, lists of edges, and networkx graphs."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The function `topology`, which makes a fixed or a changing graph from any source."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Sequence
 from pathlib import Path

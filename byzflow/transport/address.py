@@ -1,7 +1,5 @@
 """Addresses of listeners, and the keys that a link to them needs."""
 
-from __future__ import annotations
-
 import ipaddress
 import warnings
 from pathlib import Path

@@ -4,8 +4,6 @@ The memory has no name in the file system, so nothing is left after a kill. The 
 slot is free again once nothing in the receiver refers to it.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 from collections.abc import Callable, Sequence

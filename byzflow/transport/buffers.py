@@ -3,8 +3,6 @@
 Fresh memory is the most expensive part of receiving a large array: the system has to find and clear every page.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from typing import Any

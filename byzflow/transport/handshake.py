@@ -9,8 +9,6 @@ It tells both sides the other's version, name and purpose, and proves that the c
 Each side gets its own fresh nonce back, so an attacker cannot replay either half of a recorded connection.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 import ssl

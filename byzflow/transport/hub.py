@@ -3,8 +3,6 @@
 Worker pools and federations both use it. A hub does not interpret the messages after the handshake.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable, Iterator, Sequence

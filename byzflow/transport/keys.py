@@ -6,8 +6,6 @@ Each host has its own certificate and a folder with the certificates that it tru
     DIR/trusted/NAME.crt          the other hosts, under the names that they have here
 """
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """A connection between two ends that passes frames, whole and in order."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter

@@ -1,7 +1,5 @@
 """A link between a process and its child: messages go over a socket pair, arrays through shared memory."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

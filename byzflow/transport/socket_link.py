@@ -1,7 +1,5 @@
 """A link over a socket, encrypted or plain. Arrays go between the socket and their own memory without a copy."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """New connections before their peer has proven its identity."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A frame is the number of its parts, their sizes, and the parts: the pickled value, and its large buffers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

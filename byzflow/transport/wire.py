@@ -8,8 +8,6 @@ Sizes are checked before any memory is allocated, and no byte is ever executed. 
 string, bytes, an array or a tensor. Lists, tuples and mappings of values are values, too.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Mapping, Sequence

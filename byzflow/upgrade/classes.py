@@ -1,7 +1,5 @@
 """The tables for pickles of the core, of the plugins and of `byzflow_compat`. A row stays for good."""
 
-from __future__ import annotations
-
 from byzflow.upgrade import audits, objects, receivers
 from byzflow.upgrade.states import REMOVED, Converter, make_converter
 

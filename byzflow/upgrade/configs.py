@@ -1,7 +1,5 @@
 """Gives a configuration the reader, split and exchange with which an earlier release began its stored run."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Finds the column that 0.16 took for the person by its header, for the runs that it stored without `data.person`."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from functools import lru_cache

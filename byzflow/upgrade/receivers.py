@@ -3,8 +3,6 @@
 0.14 and 0.15 packed the attributes of each private part by a key. Before, the parts themselves were pickled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

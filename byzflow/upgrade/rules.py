@@ -1,7 +1,5 @@
 """Reads what runs of earlier releases have stored about their aggregator. They resume with today's "auto"."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads the states and the kept checkpoints of servers of earlier releases."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Ids are translated in memory, so no database is rewritten.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The unpickler that finds the classes of earlier releases, and converts their states."""
 
-from __future__ import annotations
-
 import pickle
 from typing import IO, Any, ClassVar
 

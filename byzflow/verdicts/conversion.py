@@ -1,7 +1,5 @@
 """Turns records, which have node ids, into the rounds of a verdict, which have the participants' names."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What the protection has cost a run: lost or short steps, and clipped large sites. Each text ends with its remedy."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """The metrics that participants report for the model on their own data. They inform, and decide nothing."""
 
-from __future__ import annotations
-
 import math
 import re
 import statistics

@@ -1,7 +1,5 @@
 """The evidence on a sender as data, and its sentences. `aggregation.suspects.judge_sender` turns it into a finding."""
 
-from __future__ import annotations
-
 from enum import StrEnum, auto
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The verdict of a run, from its object or its file. All commands see a file through `RunFile`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The participants that stood out in a run, and the words for the evidence on each."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 

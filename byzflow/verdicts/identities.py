@@ -3,8 +3,6 @@
 An id such as "client-id=3" is self-reported. So the advice on whom to exclude never reads joined rounds.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace

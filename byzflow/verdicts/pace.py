@@ -1,7 +1,5 @@
 """The pace of a run: the clients that hold it up, and the time since its last round."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """One entry for each participant that stood out: what was seen, and what happened to its updates."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence

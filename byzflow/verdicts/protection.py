@@ -1,7 +1,5 @@
 """More suspects than f, or a risen validation loss, each with its next step."""
 
-from __future__ import annotations
-
 from byzflow.records.record import Basis as Basis
 from byzflow.verdicts.hosts import HOSTS_BY_NAME
 

@@ -1,7 +1,5 @@
 """The verdict of a data-parallel training, from the reported faults of its ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median_low

@@ -1,7 +1,5 @@
 """The lines of a verdict on the way to a clean model: exclude the suspects, and roll back before their first harm."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from byzflow.common.text.name_lists import join_names

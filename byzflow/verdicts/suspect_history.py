@@ -4,8 +4,6 @@ A verdict computes this from its rounds. A server updates it in each round and s
 `byzflow rewind` gives the same advice without any other file. The server also adds its members, for `--without`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 

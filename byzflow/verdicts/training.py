@@ -1,7 +1,5 @@
 """Whether the training of a federation has diverged, has learned nothing, or has not ended."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The verdict of a run: the participants that stood out, the evidence, and the next step."""
 
-from __future__ import annotations
-
 import copyreg
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """An aggregator for NVIDIA FLARE that passes each round to a `byzflow.RobustServer`."""
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from numbers import Real

@@ -1,7 +1,5 @@
 """The data of `try_offline.py`, with the columns of the apps' data sets. Installed packages bring it."""
 
-from __future__ import annotations
-
 import ast
 import itertools
 import subprocess

@@ -8,8 +8,6 @@ All options are those of `byzflow try`. Only the data sets are replaced, by thos
 same columns, and flwr-datasets partitions them as usual. Pretrained models come from the Hugging Face hub.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import warnings

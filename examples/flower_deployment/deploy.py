@@ -12,8 +12,6 @@ neither connect, nor register it, nor submit an app. Otherwise it is 1, and one 
 Needs flwr 1.47 or newer, `nginx`, `openssl` 3.0 or newer, and `ssh-keygen`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """A small language model, and text for it: the modules of Python's standard library, byte by byte."""
 
-from __future__ import annotations
-
 import sysconfig
 from pathlib import Path
 

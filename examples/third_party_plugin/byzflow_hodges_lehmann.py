@@ -1,7 +1,5 @@
 """A byzflow plugin with one aggregator: the Hodges-Lehmann estimator."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

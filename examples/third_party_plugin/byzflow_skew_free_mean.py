@@ -1,7 +1,5 @@
 """A byzflow plugin with a stateful aggregator, which excludes clients and says why."""
 
-from __future__ import annotations
-
 import math
 import zlib
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tests of a plugin: the contract of every byzflow operator, and the aggregator's own mathematics."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from byzflow_hodges_lehmann import HodgesLehmann

@@ -1,7 +1,5 @@
 """Tests of a stateful plugin: the contract, and several rounds on a `RobustServer`."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from byzflow_skew_free_mean import SkewFreeMean

@@ -1,7 +1,5 @@
 """The mean without the updates of broken hardware."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import ClassVar
 

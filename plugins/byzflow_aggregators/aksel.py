@@ -1,7 +1,5 @@
 """AKSEL, the mean of the updates near the coordinate-wise median."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Literal

@@ -1,7 +1,5 @@
 """The auto-weighted geometric median."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

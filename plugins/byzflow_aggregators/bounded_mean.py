@@ -1,7 +1,5 @@
 """The mean, with a bound on how hard any f updates can pull."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar, Self

@@ -1,7 +1,5 @@
 """The covariance-bound agnostic filter (CAF)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

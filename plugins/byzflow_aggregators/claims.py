@@ -1,7 +1,5 @@
 """Limits for sample weights, which clients only claim."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from byzflow.errors import ExtraError

@@ -1,7 +1,5 @@
 """The mean, with a bound on how hard any f updates can pull: as a whole, and at each coordinate."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from statistics import median_low

@@ -1,7 +1,5 @@
 """Exact clustering of a few points, one for each client, in any dimension."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Cosines between points, from their inner products."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

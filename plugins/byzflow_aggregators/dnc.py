@@ -1,7 +1,5 @@
 """Divide and conquer."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """FABA: repeated removal of the farthest update."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """FedRDF: the value of highest density, found by a Fourier series."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

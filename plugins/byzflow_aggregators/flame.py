@@ -1,7 +1,5 @@
 """FLAME: cluster, clip, and add noise."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """FLTrust: trust in updates that resemble the server's own one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """FoundationFL: synthetic updates before a simple aggregator."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Literal

@@ -1,7 +1,5 @@
 """Gradient splitting (GAS)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import ClassVar, Self
 

@@ -1,7 +1,5 @@
 """The geometric median, computed from the inner products of the rows."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """The Huber centre."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

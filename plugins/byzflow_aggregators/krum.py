@@ -1,7 +1,5 @@
 """Krum and Multi-Krum."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """An aggregator for each layer separately."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Self

@@ -1,7 +1,5 @@
 """Selection of updates by the loss on clean samples of the server."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence

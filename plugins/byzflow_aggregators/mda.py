@@ -1,7 +1,5 @@
 """Minimum-diameter averaging, by a clique search that does not list all subsets."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Mean around the median."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """The mean, which has no protection and is the baseline for all aggregators."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """The coordinate-wise median."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

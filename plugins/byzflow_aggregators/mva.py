@@ -1,7 +1,5 @@
 """Minimum-variance averaging."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Phocas, the mean around the trimmed mean."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Random coordinates, spread evenly over all layers."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """The majority of signs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

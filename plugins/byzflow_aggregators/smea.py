@@ -1,7 +1,5 @@
 """Smallest maximum-eigenvalue averaging."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """All subsets of the rows of one size, in batches, up to a limit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import combinations, islice
 from math import comb

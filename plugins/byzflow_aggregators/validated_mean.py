@@ -1,7 +1,5 @@
 """The class that pickles of the removed `validated_mean` name. `byzflow.upgrade.rules` converts specs and states."""
 
-from __future__ import annotations
-
 from logging import getLogger
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A backdoor that adapts to the server's aggregator, its state and all honest updates."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

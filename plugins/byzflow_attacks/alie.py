@@ -1,7 +1,5 @@
 """A little is enough (ALIE)."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass

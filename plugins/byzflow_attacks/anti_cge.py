@@ -1,7 +1,5 @@
 """An attack against comparative gradient elimination (CGE)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

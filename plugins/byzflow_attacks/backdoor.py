@@ -1,7 +1,5 @@
 """A backdoor: the model stays accurate, but predicts one label for every sample with a trigger."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from statistics import median_low

@@ -11,8 +11,6 @@ The search does not change the aggregator's state, which is passed in as `state`
 Attackers that do not know the samples behind `server_loss` use the distance to the honest mean in its place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Attacks of one participant that spend the length of its honest update where the model is most sensitive."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

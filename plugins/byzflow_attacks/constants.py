@@ -1,7 +1,5 @@
 """Constant vectors, as broken clients send them."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """An attack that pushes few coordinates in every round, and so avoids exclusion."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Literal

@@ -1,7 +1,5 @@
 """Directions in which attacks leave the honest mean, and the vectors that they need."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal

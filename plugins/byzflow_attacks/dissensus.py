@@ -1,7 +1,5 @@
 """Attacks on gossip that keep neighbours apart: another vector for each receiver."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 

@@ -1,7 +1,5 @@
 """The attacks of Fang et al. on Krum, and on trimmed mean and median."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """An attack on sites that add noise to their updates."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, ClassVar
 

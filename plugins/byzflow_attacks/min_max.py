@@ -1,7 +1,5 @@
 """Min-Max and Min-Sum: vectors as far from the mean as honest updates may be."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Literal

@@ -1,7 +1,5 @@
 """Neurotoxin: a backdoor in the coordinates that honest clients change least."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import reduce

@@ -1,7 +1,5 @@
 """Random vectors that differ between attackers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

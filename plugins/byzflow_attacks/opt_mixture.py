@@ -1,7 +1,5 @@
 """The mixture of the honest updates that harms a known aggregator most."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

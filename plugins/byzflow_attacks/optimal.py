@@ -1,7 +1,5 @@
 """ALIE and IPM with the factor that harms a known aggregator most."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

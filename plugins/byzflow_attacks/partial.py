@@ -1,7 +1,5 @@
 """Updates that were damaged on the way: lost coordinates and flipped bits."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

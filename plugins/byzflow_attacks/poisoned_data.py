@@ -6,8 +6,6 @@
 For a distributed backdoor (DBA), give each attacker a part of the trigger.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from torch import Tensor

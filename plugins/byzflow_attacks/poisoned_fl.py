@@ -1,7 +1,5 @@
 """PoisonedFL: a push with the same signs in all rounds."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reversed updates, very large or balanced."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """The relocated orthogonal perturbation (ROP)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """An attack that searches the shape and the norm of its update on the attacked aggregator."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields, replace

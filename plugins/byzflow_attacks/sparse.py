@@ -1,7 +1,5 @@
 """ALIE and IPM for gossip: each receiver gets the vector that moves its own aggregate most."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """The attack on gossip along the weakest cut of the graph."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 

@@ -1,7 +1,5 @@
 """Attacks adapted to an aggregator: as far from the mean as it accepts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

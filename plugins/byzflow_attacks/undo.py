@@ -1,7 +1,5 @@
 """Attacks that search for the update which moves a known aggregator's result farthest against honest progress."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar

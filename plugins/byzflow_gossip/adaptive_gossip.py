@@ -1,7 +1,5 @@
 """The rule of "auto" in a `GossipPeer` without sizes and without validation data."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, ClassVar
 

@@ -1,7 +1,5 @@
 """BALANCE: mixing with near neighbours only."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

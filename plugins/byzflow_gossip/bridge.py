@@ -1,7 +1,5 @@
 """BRIDGE: screening of each coordinate and mixing, before the step."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar, Literal, Self
 

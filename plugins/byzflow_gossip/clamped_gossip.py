@@ -1,7 +1,5 @@
 """Plain gossip, with the limits of clamped_mean on how hard any f neighbours can pull."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar, Self

@@ -1,7 +1,5 @@
 """ClippedGossip, clipping around the own model."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

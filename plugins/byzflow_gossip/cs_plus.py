@@ -1,7 +1,5 @@
 """CS+, clipping by the Byzantine weight."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Geometric trimmed sums (GTS), nearest-neighbour averaging on a graph."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """IOS: iterative outlier scissor."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

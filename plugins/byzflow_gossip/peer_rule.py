@@ -1,7 +1,5 @@
 """The rule of "auto" at a peer, as its steps. screened_gossip and adaptive_gossip choose which of them run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar

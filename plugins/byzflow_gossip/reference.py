@@ -5,8 +5,6 @@ default each row weighs 1/n, which is Metropolis-Hastings on a graph with the sa
 row holds NaN or Inf counts as a copy of the own row. The other weights do not change.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import ClassVar, Self
 

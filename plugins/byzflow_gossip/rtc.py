@@ -1,7 +1,5 @@
 """RTC: remove, then clip."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """The rule of "auto" in a gossiping federation: plain gossip, with the steps of screened_mean."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, ClassVar
 

@@ -1,7 +1,5 @@
 """SketchGuard: BALANCE with a test on short sketches of the models."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

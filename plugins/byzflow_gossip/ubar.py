@@ -1,7 +1,5 @@
 """UBAR: mixing with near neighbours whose models are good on the own data."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Adaptive robust clipping (ARC)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

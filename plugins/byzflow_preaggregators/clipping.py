@@ -1,7 +1,5 @@
 """Clipping to a fixed norm."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """A filter against backdoors, by the input directions of each layer."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Iterator, Mapping, Sequence

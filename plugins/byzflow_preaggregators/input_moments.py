@@ -4,8 +4,6 @@ The moment of a client's update U, (outputs, inputs), is `U.T @ U`. Only its dia
 and time grow linearly with the number of inputs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Nearest-neighbour mixing (NNM)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

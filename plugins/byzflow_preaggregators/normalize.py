@@ -1,7 +1,5 @@
 """Normalisation of every update."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

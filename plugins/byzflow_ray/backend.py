@@ -1,7 +1,5 @@
 """Workers of `ray:`. Each is a Ray actor, with a link made of two calls."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Hashable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The Ray cluster of this process: one that runs, or a new one for this program alone."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """All private names of Ray that byzflow uses. Each stands in the table, which is checked before a cluster is joined."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Functions as tasks of a Ray cluster, which queues them, and repeats them elsewhere if a machine dies."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -5,8 +5,6 @@ listener, and a token. The listener runs in its own process for this client alon
 on UCX.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

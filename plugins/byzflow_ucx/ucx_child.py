@@ -1,7 +1,5 @@
 """The process of one UCX worker: it listens, accepts the peer with the token, and serves it until the end."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import socket

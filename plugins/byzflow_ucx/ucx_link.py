@@ -8,8 +8,6 @@ UCX neither encrypts nor authenticates, and malformed packets can end the proces
 the content of a peer's frames, as other links do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import os

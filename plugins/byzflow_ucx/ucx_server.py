@@ -1,7 +1,5 @@
 """The server's side of UCX, which never loads UCX. An actor server starts, watches and ends a process per worker."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The parts of ByzFL's training that its code fixes, and its config.json does not show. They are those of 0.0.11."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The devices that the files of other libraries name."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from byzflow.errors import SpecError, suggest_names

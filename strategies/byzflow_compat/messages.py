@@ -1,7 +1,5 @@
 """Messages of nodes that run their own programs, outside of a `Federation`'s rounds."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Red's schemas: kinds of federation by name. This module is imported whenever plugins load, so it stays light."""
 
-from __future__ import annotations
-
 from byzflow import hookimpl
 from byzflow.hookspecs import Schema
 

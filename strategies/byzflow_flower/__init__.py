@@ -1,8 +1,6 @@
 """Robust strategies, gossip and attacks for Flower (Message API, flwr 1.47).
 Importing this package imports neither flwr nor torch."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from byzflow.common.lazy import export_lazily

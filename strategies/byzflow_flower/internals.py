@@ -3,8 +3,6 @@
 A run that Flower itself starts needs only those of `STRATEGY_NAMES`.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Iterable

@@ -1,8 +1,6 @@
 """Robust training for Lightning (lightning or pytorch_lightning >= 2.6), and Lightning for Flower.
 Importing this package imports neither lightning nor torch."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from byzflow.common.lazy import export_lazily

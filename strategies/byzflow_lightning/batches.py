@@ -1,7 +1,5 @@
 """Division of one batch into a batch for each worker."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Mapping, MutableMapping
 from dataclasses import fields, is_dataclass, replace

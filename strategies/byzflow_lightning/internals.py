@@ -3,8 +3,6 @@
 This module imports neither library: plain DDP and FSDP work without them.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager

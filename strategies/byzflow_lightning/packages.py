@@ -1,7 +1,5 @@
 """Installed packages of Lightning. `lightning` and `pytorch_lightning` each have their own classes."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from importlib import import_module

@@ -1,7 +1,5 @@
 """One rank of `byzflow doctor --ranks`. It takes a folder, the backend, its rank, and the device of each rank."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 It may use nothing of this host but its network and the keys: see tests/namespaces.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

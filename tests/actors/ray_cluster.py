@@ -1,7 +1,5 @@
 """A Ray cluster of two nodes on this machine, in a process of its own, as `ray start` would make it."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """Seeded random rows, and tiles that generate their own columns of those rows."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

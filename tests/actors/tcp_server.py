@@ -1,7 +1,5 @@
 """An actor server on loopback that allows the functions of the conformance checks."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

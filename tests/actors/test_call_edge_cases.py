@@ -1,7 +1,5 @@
 """Edge cases of calls on thread and process workers: unusual exceptions, cancellation, pickling and leaks."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import gc

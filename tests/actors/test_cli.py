@@ -1,7 +1,5 @@
 """`byzflow keys`, `byzflow actor-server` and `byzflow doctor --connect`, as programs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

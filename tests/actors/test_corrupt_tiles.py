@@ -1,7 +1,5 @@
 """An invalid shape, partial sum or result of a tile raises an error that names its worker."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Workers with a GPU; on the CPU where there is none."""
 
-from __future__ import annotations
-
 import asyncio
 import warnings
 from contextlib import nullcontext

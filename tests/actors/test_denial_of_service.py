@@ -1,7 +1,5 @@
 """Slow, idle and flooding peers of an actor server do not disturb an honest peer."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Each fault of the campaign, a few times: `python -m tests.campaigns.faults` repeats them by the hundred."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

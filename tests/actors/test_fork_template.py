@@ -1,7 +1,5 @@
 """A forked worker has the present settings of its owner, and draws its own random numbers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """The mock of the metadata addresses refuses and counts. A server on this host stands in for such an address."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Two hosts that share nothing but a network: workers of one serve the other, in both directions."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The allowlist of an actor server, and its limits on the memory and time of a peer's calls."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Actor pools: lazy start, routing by affinity, channels, and replacement of dead workers."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """Start, cancellation and shutdown of a pool in any order, and ambiguous configurations."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Workers in processes: tensors are shared, and a kill leaves nothing behind."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """Workers on Ray: the contract, on a small cluster of this machine."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

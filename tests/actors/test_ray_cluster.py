@@ -1,7 +1,5 @@
 """Sweeps and federations on a Ray cluster of two nodes that runs already: they go on when a node dies."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

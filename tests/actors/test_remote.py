@@ -1,7 +1,5 @@
 """Workers and RPC over an in-memory link: the backend contract, cancellation, and untrusted peers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Sessions: a client reconnects to its worker after the connection broke."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Workers over TCP: the backend contract, authentication, and malformed frames."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """An operator on tiles across a pool gives the local result, and one failed tile ends the whole call."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

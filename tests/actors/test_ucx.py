@@ -1,7 +1,5 @@
 """`ucx://`: the backend contract, access tokens, cleanup and memory budgets. Most tests need ucxx."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import importlib.util

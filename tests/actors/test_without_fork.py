@@ -1,7 +1,5 @@
 """Workers where processes neither fork nor share memory, as on macOS and Windows."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pickle

@@ -1,7 +1,5 @@
 """The benchmark of averaging under attack gives the values that were measured before, and measures the aggregators."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

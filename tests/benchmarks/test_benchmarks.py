@@ -1,7 +1,5 @@
 """The benchmark runs end to end on a tiny shape, and its reports can be made from what it writes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

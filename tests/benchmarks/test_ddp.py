@@ -1,7 +1,5 @@
 """The benchmark of data-parallel reductions runs from end to end and measures what it says."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The benchmark of gossip runs from end to end on a few nodes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

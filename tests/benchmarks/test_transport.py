@@ -1,7 +1,5 @@
 """The benchmark of transports runs from end to end, and counts what it says."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

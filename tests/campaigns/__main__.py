@@ -3,8 +3,6 @@
 python -m tests.campaigns --share 0.1
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -3,8 +3,6 @@
 python -m tests.campaigns.attackers --repeats 20
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

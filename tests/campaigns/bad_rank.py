@@ -1,7 +1,5 @@
 """Run by `tests.lightning.ranks`: the last rank of a training attacks in another way in each step."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter

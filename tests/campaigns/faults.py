@@ -3,8 +3,6 @@
 python -m tests.campaigns.faults --repeats 100
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

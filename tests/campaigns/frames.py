@@ -1,7 +1,5 @@
 """Frames, honest and hostile, for the tests of the wire and for long campaigns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache

@@ -3,8 +3,6 @@
 python -m tests.campaigns.fuzz --frames 1000000
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import resource

@@ -3,8 +3,6 @@
 Each campaign repeats its fault `count` times, and returns the violations. `python -m tests.campaigns` runs them all.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import multiprocessing

@@ -3,8 +3,6 @@
 python -m tests.campaigns.overload --seconds 30
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """A peer's bad network on loopback: slow, or cut within a frame."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from types import TracebackType

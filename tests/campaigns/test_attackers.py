@@ -1,7 +1,5 @@
 """Attackers among Flower clients and DDP ranks; the command `tests.campaigns.attackers` attacks every surface."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """A network that breaks, and disks that fail, a few times; `python -m tests.campaigns` repeats it by the hundred."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -9,8 +9,6 @@ have one of them run. A program ends well if all its processes end with code 0, 
 if it prints any, is at least twice that of guessing.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

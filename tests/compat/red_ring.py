@@ -1,7 +1,5 @@
 """A Red program in a ring, whose nodes kill their own workers in chosen rounds."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """ByzPy's node applications: named pipelines, their worker pools, and the nodes that use them."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

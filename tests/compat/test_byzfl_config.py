@@ -1,7 +1,5 @@
 """ByzFL's config.json as a sweep."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """ByzPy's builder, session, schedulers, channels, contexts and runners, on byzflow's classes."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

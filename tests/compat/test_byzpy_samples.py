@@ -1,7 +1,5 @@
 """The code samples of ByzPy's own pages run with other imports, and do what the page says."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """ByzPy's decentralised nodes: message delivery, topology checks, failing handlers, and nodes that leave."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

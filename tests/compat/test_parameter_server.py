@@ -1,7 +1,5 @@
 """ByzPy's parameter server: aggregators on worker pools, the order of gradients, stragglers and failing nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """ByzPy's peer-to-peer training mixes models with the chosen aggregator, and withstands attacks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Red's acceptance list, a test an item. Items 7 and 8 are in test_resources, 9 in test_supervision."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Red's schema factory, versions and graph."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

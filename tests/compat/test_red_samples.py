@@ -1,7 +1,5 @@
 """The code samples of Red's documentation run with only their imports changed."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Red's nodes on workers. `tests/actors/test_ray.py` runs the same ring on Ray."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

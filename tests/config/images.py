@@ -1,7 +1,5 @@
 """Small images for configurations."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

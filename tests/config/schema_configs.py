@@ -1,7 +1,5 @@
 """A config for one round on a small synthetic data set, with a chosen schema."""
 
-from __future__ import annotations
-
 from byzflow.config.config import Config, DataSection, FederationSection, NodesSection
 
 

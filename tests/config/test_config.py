@@ -1,7 +1,5 @@
 """Loading a config file: keys, ranges, error messages, overrides, and Red's keys."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The table of keys gives the defaults that `byzflow run` and `byzflow node` really use."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import asdict
 from typing import Any

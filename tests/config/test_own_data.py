@@ -1,7 +1,5 @@
 """Nodes that each load data of their own: their agreement, and settings that cannot work with it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Config keys for reproducing papers: optimizers, schedules, augmentation and standardisation."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """A setting has the same range as a key of a file and as an argument in Python."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The file that all nodes of a federation over TCP read: what it says, and mistakes in it."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

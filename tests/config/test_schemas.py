@@ -1,7 +1,5 @@
 """Schemas by name: ours, Red's aliases, those of a program and of a plugin."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`data.server_share` is refused where no server would validate on the withheld samples."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

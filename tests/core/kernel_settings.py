@@ -1,7 +1,5 @@
 """The thread counts and rank rules with which the kernels are tested."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Reads and parses byzflow's source code, for the tests of its structure."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """The name "auto" stands for the advised rule of its kind of run, and yields to a plugin."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """The stateful "auto" inside other operators, under searching attacks, and in a run that resumes with another rule."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

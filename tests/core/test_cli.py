@@ -1,7 +1,5 @@
 """The command line: listings, JSON output, and one-line errors with exit code 2."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Checks, sums and norms of 16-bit numbers: right for every pattern of bits, and without a wider copy."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Import rules between the core, plugins and strategies; no unpickling; no heavy imports at startup."""
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The compiled kernels, the torch fallback and the GPU give the same results."""
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess

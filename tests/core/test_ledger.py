@@ -1,7 +1,5 @@
 """The round ledger: what it keeps through a crash, and what its checker finds."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A model with thousands of small arrays costs few calls for each, and gets the results of separate arrays."""
 
-from __future__ import annotations
-
 import sys
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The numerics contract: centring, non-finite rows, huge rows, the weights of the audit, tiles."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """The clearer names for an operator's f follow the released ones, and take no name away from a plugin."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, make_dataclass
 
 import pytest

@@ -1,7 +1,5 @@
 """A server learns the heads of single sites, and an attacker cannot use that to rewrite other arrays."""
 
-from __future__ import annotations
-
 import copy
 import json
 import pickle

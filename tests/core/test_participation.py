@@ -1,7 +1,5 @@
 """Missing and rejected updates: the result stays bounded under f attackers, however many honest senders fail."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

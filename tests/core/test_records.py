@@ -1,7 +1,5 @@
 """`byzflow.aggregate` takes what frameworks have: state dicts with counters, Flower's records, lists of arrays."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

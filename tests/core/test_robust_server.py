@@ -1,7 +1,5 @@
 """`RobustServer`: senders in any order, malformed updates, its state, its audit, trust and validation data."""
 
-from __future__ import annotations
-
 import io
 import json
 import math

@@ -1,7 +1,5 @@
 """The kernels read 16-bit rows, models of many arrays and shifted rows without copying them."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Rows of every kind, and the message for every kind of wrong rows."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Aggregating column shards, one per thread, gives the same result as aggregating whole rows."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

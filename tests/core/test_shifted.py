@@ -1,7 +1,5 @@
 """`Shifted` rows give the same results as explicit differences from the origin, without computing these."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The grammar, the round trip and the message for every kind of wrong spec."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

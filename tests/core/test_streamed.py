@@ -1,7 +1,5 @@
 """Rows that are larger than memory: memory-mapped files and tiles read on demand give the same results."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

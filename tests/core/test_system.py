@@ -1,7 +1,5 @@
 """Processors and memory of a process, and the features that a system lacks."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The suite's own guards: the quick tier starts no process, and a background job gets its signals."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`byzflow demo`: its table, its JSON and its errors."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

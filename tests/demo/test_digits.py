@@ -1,7 +1,5 @@
 """The digits app's data and settings."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The digits app from Flower's default of two clients up to three hundred."""
 
-from __future__ import annotations
-
 import pytest
 
 from byzflow_flower import LocalGrid

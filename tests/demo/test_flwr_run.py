@@ -1,7 +1,5 @@
 """`flwr run` on the example: Flower's own simulation with ten nodes, and with too few, offline."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterator

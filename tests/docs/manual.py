@@ -1,7 +1,5 @@
 """The parts of the manual."""
 
-from __future__ import annotations
-
 import re
 
 from tests.docs.pages import ROOT

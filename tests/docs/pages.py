@@ -7,8 +7,6 @@
 A page may use the names of `make_server_app_namespace()` without defining them: every ServerApp has them.
 """
 
-from __future__ import annotations
-
 import doctest
 import os
 import re

@@ -1,7 +1,5 @@
 """The documentation builds without a warning, and its examples run."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

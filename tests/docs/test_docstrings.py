@@ -1,7 +1,5 @@
 """`help` of each top-level name tells its arguments and its result, and has an example that runs."""
 
-from __future__ import annotations
-
 import doctest
 import inspect
 import re

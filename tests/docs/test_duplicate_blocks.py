@@ -1,7 +1,5 @@
 """The pages of the manual say each thing once."""
 
-from __future__ import annotations
-
 from difflib import SequenceMatcher
 from itertools import combinations
 

@@ -1,7 +1,5 @@
 """The table of docs/from_byzfl.md: what stands in one line gives the same result in both libraries."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The manual can be read in the repository: each link leads to a committed file, and to a heading of it."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Each picture of the manual has a command that writes it, and a page that shows it."""
 
-from __future__ import annotations
-
 import re
 import sys
 import tomllib

@@ -1,7 +1,5 @@
 """The README's code and commands run, and its links lead to files."""
 
-from __future__ import annotations
-
 import re
 import warnings
 

@@ -1,7 +1,5 @@
 """The pages that are written from the code are current, their examples run, and each paper has its BibTeX entry."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -1,7 +1,5 @@
 """A link from the manual to another Markdown file of the repository also works in HTML."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from types import SimpleNamespace

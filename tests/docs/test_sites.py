@@ -1,7 +1,5 @@
 """The examples of docs/sites.md and of the pages behind it, as a reader follows them."""
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import os

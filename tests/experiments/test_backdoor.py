@@ -1,7 +1,5 @@
 """A backdoor in runs and sweeps: accuracy, and how often the attackers' trigger works."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Each key means the same in every way to train: each node alone, and all nodes at once."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

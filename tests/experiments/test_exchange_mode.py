@@ -1,7 +1,5 @@
 """All aggregators of a sweep use the same exchange mode, unless an earlier release began the sweep."""
 
-from __future__ import annotations
-
 import logging
 import warnings
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The metrics that sweeps store, and the tables of each."""
 
-from __future__ import annotations
-
 import json
 import math
 

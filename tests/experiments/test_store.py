@@ -1,7 +1,5 @@
 """The database of a sweep: locks, full disks, interrupts, and invalid files."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sqlite3

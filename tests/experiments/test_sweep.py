@@ -1,7 +1,5 @@
 """`byzflow sweep` and `byzflow report`: ids, resuming, failed runs, honest choices, tables."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

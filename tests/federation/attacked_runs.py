@@ -1,7 +1,5 @@
 """A short configured run in which two of six nodes attack."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

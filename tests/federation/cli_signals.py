@@ -1,7 +1,5 @@
 """Send a signal to a command that runs in this process."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Fixtures for the tests of nodes in one process."""
 
-from __future__ import annotations
-
 import pytest
 
 from byzflow.federation.processes import node_process

@@ -1,7 +1,5 @@
 """A small node that kills its process at chosen calls, and exposes its whole state."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Learner nodes with a linear model on random data of three classes."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import torch

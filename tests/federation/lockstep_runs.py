@@ -1,7 +1,5 @@
 """Gossip among twelve small nodes, with and without lock-step."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

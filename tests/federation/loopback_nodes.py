@@ -1,7 +1,5 @@
 """One configuration as `byzflow run` trains it, and as nodes on loopback in one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Any

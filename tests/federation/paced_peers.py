@@ -1,7 +1,5 @@
 """Peers over real links in one event loop, whose steps end in the order that a test chooses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

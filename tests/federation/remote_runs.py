@@ -1,7 +1,5 @@
 """Runs of nodes for tests: in one event loop over real links on this host, or in processes of their own."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

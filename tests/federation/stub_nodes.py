@@ -1,7 +1,5 @@
 """Tiny nodes for tests: a fixed gradient, or a fixed model."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

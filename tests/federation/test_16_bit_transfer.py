@@ -1,7 +1,5 @@
 """Gradients and updates that travel in 16 bits."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How one node aggregates: rejected and missing nodes are named, and cost nobody else anything."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

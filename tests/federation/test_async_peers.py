@@ -1,7 +1,5 @@
 """Peers with `staleness`, which wait for no neighbour."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

@@ -4,8 +4,6 @@ The honest vectors depend on the round alone. The aggregator has a centre and a 
 changes with each coordinate of the attack. So equal results show equal attacks.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import cache

@@ -1,7 +1,5 @@
 """The aggregator "auto" in federations, files and sweeps. A resumed run takes today's rule."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

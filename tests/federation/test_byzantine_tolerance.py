@@ -1,7 +1,5 @@
 """Up to f malicious nodes cannot control the model, even if honest nodes crash or send invalid vectors."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The examples of the parameter server and of gossip, where the defence learns and the mean does not; and of actors."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`Federation` in one process: stars, gossip, faulty and malicious nodes, and invalid settings."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any

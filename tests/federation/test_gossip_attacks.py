@@ -1,7 +1,5 @@
 """Attacks in gossip: on single receivers, whose neighbours and weights they know, and on the protocol."""
 
-from __future__ import annotations
-
 import runpy
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every aggregator of gossip trains real nodes over a graph, malicious ones among them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

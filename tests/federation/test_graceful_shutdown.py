@@ -1,7 +1,5 @@
 """A node that shuts down delivers its last messages first, and leaves no socket open."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Coroutine

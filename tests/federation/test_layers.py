@@ -1,7 +1,5 @@
 """Layer-wise aggregators give the result of `byzflow.aggregate` on state dicts in every kind of federation."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

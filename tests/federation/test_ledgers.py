@@ -1,7 +1,5 @@
 """Each aggregate in a federation's ledgers can be recomputed, and a changed entry is detected."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

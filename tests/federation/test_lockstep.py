@@ -1,7 +1,5 @@
 """Nodes in lock-step give the same models as nodes that run each for itself."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """A node's mailbox: one message per sender, type and round; bounded, checked, and never in the way of others."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

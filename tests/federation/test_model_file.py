@@ -1,7 +1,5 @@
 """The trained model as a file: of every way to run a federation, loaded by plain PyTorch."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

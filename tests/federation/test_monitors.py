@@ -1,7 +1,5 @@
 """Prometheus, TensorBoard and MLflow show the rounds of a run."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Gossip rules that start from the own model, when a node has no valid vector to send."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence

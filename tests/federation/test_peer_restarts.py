@@ -1,7 +1,5 @@
 """A peer that restarts from its checkpoint."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Attackers that steer their own training, in the federation of a configuration."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Nobody can repeat the noise of a deployed site, whatever seed its config file has."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

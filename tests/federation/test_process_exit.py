@@ -1,7 +1,5 @@
 """How a node's process ends: what the others do then, and its exit code."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Node programs: the calls that they make, and the context, network and barrier that serve them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """A server and its workers over TCP: healthy runs, stragglers, invalid messages and authentication."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

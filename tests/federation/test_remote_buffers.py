@@ -1,7 +1,5 @@
 """The server of nodes in processes gets BatchNorm's statistics, and other buffers, as the median of the workers'."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from pathlib import Path

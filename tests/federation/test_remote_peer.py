@@ -1,7 +1,5 @@
 """Nodes without a centre, each a process of its own: the gossip program over links."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

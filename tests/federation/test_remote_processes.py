@@ -1,7 +1,5 @@
 """A star whose processes are killed, restarted, slow to write, or on hosts that share nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

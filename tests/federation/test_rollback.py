@@ -1,7 +1,5 @@
 """The server of `byzflow node` excludes a worker, and rolls back to a kept checkpoint."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

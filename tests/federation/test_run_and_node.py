@@ -1,7 +1,5 @@
 """`byzflow run` and `byzflow node` give the same models, metrics and warnings, for each key and each aggregator."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

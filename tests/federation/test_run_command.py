@@ -1,7 +1,5 @@
 """`byzflow run`: the example, plain lines and JSON, a live view, mistakes in one line."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """Aggregators that compare the nodes with the server's own vector, such as `fltrust`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Sinks: CSV, JSON lines, a function; and the sample of a database node that Red's overview shows."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

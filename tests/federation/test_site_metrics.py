@@ -1,7 +1,5 @@
 """Metrics by site: as claims at a server, in one process, and in the files of a run."""
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import json

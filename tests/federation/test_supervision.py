@@ -1,7 +1,5 @@
 """Supervision restarts or removes nodes whose workers crash or hang. Nodes can join and leave a run."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Files that users bring, and what byzflow makes of them."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

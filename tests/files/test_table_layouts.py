@@ -1,7 +1,5 @@
 """Tables whose values do not all stand in plain cells: folders of Parquet, merged cells, and text in workbooks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Typos and format variants in tables and graph files are either tolerated or reported."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Invoke byzflow's commands in this process."""
 
-from __future__ import annotations
-
 from click.testing import CliRunner, Result
 
 from byzflow.cli import group

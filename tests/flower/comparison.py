@@ -1,7 +1,5 @@
 """Run an app with its strategy alone and inside `Robust`, in either of Flower's APIs, and compare each round."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections.abc import Callable, Mapping

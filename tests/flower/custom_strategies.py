@@ -1,7 +1,5 @@
 """Subclasses of FedAvg that read each client's metrics."""
 
-from __future__ import annotations
-
 import numpy as np
 from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAvg

@@ -1,7 +1,5 @@
 """A federation whose clients send differences, and a strategy that adds them to the model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

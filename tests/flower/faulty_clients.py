@@ -1,7 +1,5 @@
 """Faulty and malicious answers for the clients of `federation.py`."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from tests.flower.federation import make_client, make_grid, make_reply

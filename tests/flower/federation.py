@@ -1,7 +1,5 @@
 """A federation small enough for tests: each client pulls the model towards a target near the common one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

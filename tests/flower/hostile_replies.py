@@ -1,7 +1,5 @@
 """Malformed and extreme replies, each with its reason for rejection and its effect on plain FedAvg."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from dataclasses import dataclass

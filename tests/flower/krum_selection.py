@@ -1,7 +1,5 @@
 """Find the client that Flower's Krum selects, and the one that byzflow's selects."""
 
-from __future__ import annotations
-
 import numpy as np
 from flwr.serverapp.strategy import FedAvg, Krum
 

@@ -1,7 +1,5 @@
 """Read the warnings of a run from its captured log."""
 
-from __future__ import annotations
-
 
 def list_warnings(caplog):
     warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]

@@ -1,7 +1,5 @@
 """Clients and a server loop for Flower's older strategy API."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import numpy as np

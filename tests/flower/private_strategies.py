@@ -1,7 +1,5 @@
 """Strategies inside Flower's wrappers for differential privacy, and inputs for them."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Each test reads a piece of advice from the output, follows it literally, and checks that the result is better."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """`AttackedGrid`: omniscient attackers break FedAvg but not `Robust`, and change only their own replies."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import Message

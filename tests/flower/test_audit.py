@@ -1,7 +1,5 @@
 """The audit of a round: weights, distances, suspicion, exclusion, and the audit file."""
 
-from __future__ import annotations
-
 import pickle
 import re
 import sys

@@ -1,7 +1,5 @@
 """`byzflow audit`: the table, the JSON and the picture of a run's audit file."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`Robust` with the aggregator "auto": the log names its rule, and a resumed run keeps it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

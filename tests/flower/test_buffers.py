@@ -1,7 +1,5 @@
 """Integer arrays and buffers: their dtype, their values, and what they stay out of."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM

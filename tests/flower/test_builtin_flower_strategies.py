@@ -1,7 +1,5 @@
 """What one client does to Flower's own robust strategies, side by side with `Robust`."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import (

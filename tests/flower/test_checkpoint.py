@@ -1,7 +1,5 @@
 """A run goes on after its last saved round when the server app is started again."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """What clients report: exact for the app's metric functions, and protected for the wrapped strategy."""
 
-from __future__ import annotations
-
 import math
 import random
 import re

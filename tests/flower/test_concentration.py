@@ -1,7 +1,5 @@
 """Under a rule that weighs whole updates, a concentrated one gets one warning. Honest training gets none."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 from typing import Any

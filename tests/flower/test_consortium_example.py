@@ -1,7 +1,5 @@
 """examples/flower_consortium: six sites fine-tune MiniLM through `flwr run`, and one is broken or attacks."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Custom strategies are unchanged inside `Robust` with the mean, and withstand an extreme client with f=1."""
 
-from __future__ import annotations
-
 import warnings
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The deployment example: TLS and authentication, a malicious SuperNode, a stranger, and one killed and restarted."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

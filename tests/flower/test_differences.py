@@ -1,7 +1,5 @@
 """Declared differences and gradients are protected, undeclared ones are refused, and weights need no option."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

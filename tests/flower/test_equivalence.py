@@ -1,7 +1,5 @@
 """With the mean and nobody lying, a wrapped strategy trains as it does alone."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import MetricRecord

@@ -1,7 +1,5 @@
 """Without `initial_parameters`, no array of a faulty client becomes part of the first model."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.common import ndarrays_to_parameters

@@ -1,7 +1,5 @@
 """Arrays of float16: the bits of numpy's arithmetic, without its slow loops and its overflow."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

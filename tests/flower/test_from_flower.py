@@ -1,7 +1,5 @@
 """The claims of docs/from_flower.md that no other test here makes."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import Bulyan, FedAvg, FedTrimmedAvg, Krum, MultiKrum

@@ -1,7 +1,5 @@
 """The folder of a run has a model that may be shared, and the audit identifies that file."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import json

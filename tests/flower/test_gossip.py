@@ -1,7 +1,5 @@
 """Gossip relayed by the server: its results, the faults that it tolerates, and its audit."""
 
-from __future__ import annotations
-
 import logging
 import math
 import re

@@ -4,8 +4,6 @@ Each case says what the same client does to plain FedAvg: "ends" the run, "ruins
 between two of them is whose reply comes first.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import Message, MetricRecord, RecordDict

@@ -1,7 +1,5 @@
 """The package imports Flower and torch lazily, and confines its use of private Flower modules."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """byzflow avoids defects of other libraries: label flips without effect, and clipping of models, not updates."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import Context, Message, MetricRecord, RecordDict

@@ -1,7 +1,5 @@
 """The older strategy API: the same results as unwrapped, and hostile results rejected by name."""
 
-from __future__ import annotations
-
 import io
 import pickle
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """LocalGrid behaves as Flower's own grids do, within one process."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import ConfigRecord, Context, Message, MessageType, MetricRecord, RecordDict

@@ -1,7 +1,5 @@
 """Client mods: each attack sends what it documents, only from Byzantine partitions and only in training."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """`byzflow new flower-app`: what it writes runs, and a wrong name is one line."""
 
-from __future__ import annotations
-
 import re
 import sys
 import tomllib

@@ -1,7 +1,5 @@
 """Reading a peer's bytes: what np.save writes is read without a copy, everything else is refused."""
 
-from __future__ import annotations
-
 import io
 import random
 import tracemalloc

@@ -1,7 +1,5 @@
 """A user's mistake is one line of Flower's log; every other error keeps its traceback."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Prototypes of which each client sends a few."""
 
-from __future__ import annotations
-
 import pickle
 
 import numpy as np

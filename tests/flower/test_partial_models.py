@@ -1,7 +1,5 @@
 """Adapters and other parts of models: sent alone, or sent back alone."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import MetricRecord

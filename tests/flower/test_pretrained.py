@@ -1,7 +1,5 @@
 """Models as people bring them: tied weights, no examples, a server's own update, secure aggregation."""
 
-from __future__ import annotations
-
 import re
 from contextlib import nullcontext
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """examples/flower_language and examples/flower_images: pretrained models of the hub, while two clients lie."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

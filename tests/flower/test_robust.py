@@ -1,7 +1,5 @@
 """What `Robust` does besides refusing bad replies: bounds, weights, audit, too few replies."""
 
-from __future__ import annotations
-
 import re
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Up to f malicious clients never take over the model, whatever happens to the honest ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Exclude a suspect node, and roll back to a kept checkpoint with `byzflow rewind`."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """The rule of a run from its run-config, f from a fraction, and mistakes that show before the first round."""
 
-from __future__ import annotations
-
 import re
 
 import numpy as np

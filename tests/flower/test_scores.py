@@ -1,7 +1,5 @@
 """A metric is what the unwrapped strategy computes, and "robust-NAME" is what a tolerated minority cannot move."""
 
-from __future__ import annotations
-
 import math
 import pickle
 

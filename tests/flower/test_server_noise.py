@@ -1,7 +1,5 @@
 """With `Robust`, the guarantee of Flower's noise holds. All other uses of its wrappers are refused."""
 
-from __future__ import annotations
-
 import copy
 import errno
 import inspect

@@ -1,7 +1,5 @@
 """Sizes that the server's owner declares, by node id."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.server import strategy as older

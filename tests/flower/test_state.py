@@ -1,7 +1,5 @@
 """An aggregator's state is kept by node across rounds, and survives a checkpoint."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

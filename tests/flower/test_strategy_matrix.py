@@ -1,7 +1,5 @@
 """The strategy matrix in short; benchmarks/results/flower_matrix.md has the whole of it."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.accuracy import flower_matrix

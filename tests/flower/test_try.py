@@ -1,7 +1,5 @@
 """`byzflow try`: a user's own app under attack, unchanged."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Updates are formed a tile at a time: right for every dtype and rule, without a second copy of the replies."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A healthy app gets no warning. A step that Robust affects gets one."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

@@ -1,7 +1,5 @@
 """`byzflow rewind --without` rolls back to before a site first counted, and lists the files that still hold it."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

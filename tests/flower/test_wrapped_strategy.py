@@ -1,7 +1,5 @@
 """A strategy keeps working inside `Robust`: attributes, checkpoints, metrics, and parameters as lists."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import re

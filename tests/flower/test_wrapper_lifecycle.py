@@ -1,7 +1,5 @@
 """`Robust` forwards each form of `start`, can be copied, uses declared sizes, and its checkpoint does not grow."""
 
-from __future__ import annotations
-
 import copy
 import json
 import pickle

@@ -1,7 +1,5 @@
 """A fixture that writes a Flower app without `Robust`, for `byzflow try`."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Grids that lose replies, stop in a round, or change their number of nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

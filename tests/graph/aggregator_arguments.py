@@ -1,7 +1,5 @@
 """Values for the parameters of aggregators that have no default."""
 
-from __future__ import annotations
-
 REQUIRED_ARGUMENTS = {
     "centered_clipping": "tau=1.0", "gas": "rule=median", "huber": "threshold=1.0", "layerwise": "rule=median",
     "monna": "reference_index=0", "rlr": "threshold=1.0",

@@ -1,7 +1,5 @@
 """A function and an operator that serve as steps of graphs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

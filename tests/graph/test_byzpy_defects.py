@@ -1,7 +1,5 @@
 """Rules for graphs that ByzPy does not keep."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import threading

@@ -1,7 +1,5 @@
 """Computation graphs: validation, scheduling, messages and sessions."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Mapping

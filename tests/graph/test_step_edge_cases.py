@@ -1,7 +1,5 @@
 """Edge cases of graphs: unusual exceptions, cancellation, invalid inputs and cached results."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

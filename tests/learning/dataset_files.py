@@ -1,7 +1,5 @@
 """Write small random data sets in the file formats of MNIST and CIFAR-10."""
 
-from __future__ import annotations
-
 import gzip
 from pathlib import Path
 

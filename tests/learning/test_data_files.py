@@ -1,7 +1,5 @@
 """Data from files: tables, archives, folders of images, and LEAF's JSON."""
 
-from __future__ import annotations
-
 import json
 import re
 from io import BytesIO

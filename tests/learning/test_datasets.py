@@ -1,7 +1,5 @@
 """Data sets by name; files are small ones in the real formats."""
 
-from __future__ import annotations
-
 import gzip
 import pickle
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`Learner`: the local training of one node, and saving and restoring its state."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Learners that compute their steps at once have the models of learners that compute alone."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

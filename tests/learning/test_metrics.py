@@ -1,7 +1,5 @@
 """Metrics equal those of scikit-learn, and the losses of a task train its models."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

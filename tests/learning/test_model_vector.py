@@ -1,7 +1,5 @@
 """A model as one vector: views, policies for buffers, digests and schemas."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

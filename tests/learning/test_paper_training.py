@@ -1,7 +1,5 @@
 """The networks, optimisers, inputs and data sets with which papers train."""
 
-from __future__ import annotations
-
 import gzip
 import pickle
 import struct

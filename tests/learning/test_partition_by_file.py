@@ -1,7 +1,5 @@
 """`column:file` makes each table of a folder one part of the data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pyarrow as pa

@@ -1,7 +1,5 @@
 """Every sample goes to one node at most, every node gets one at least, and the skew is the one asked for."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Run by four ranks: how far one attacker moves each aggregate while some honest ranks fail."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Run by four ranks: early stopping, checkpoints and plateau schedulers with one faulty rank."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

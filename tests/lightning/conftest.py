@@ -1,7 +1,5 @@
 """Fixtures that start the ranks once for many scenarios, and give their reports to the tests."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Run by four ranks: RobustDDP with Fabric, checkpoints, logging, uneven data, SIGTERM and failed steps."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import math

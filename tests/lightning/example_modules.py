@@ -1,7 +1,5 @@
 """Run by four ranks: modules of the kinds that Lightning's own examples show, unchanged, beside a rank that has NaN."""
 
-from __future__ import annotations
-
 import io
 import runpy
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 An error ends the run, except for "late hook".
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Run by every rank: trains each feature with plain DDP and each mechanism, and under attack."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """A module and data for `client_app`, and the messages that a server exchanges with it."""
 
-from __future__ import annotations
-
 import warnings
 from importlib import import_module
 from typing import Any

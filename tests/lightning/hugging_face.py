@@ -1,7 +1,5 @@
 """Run by every rank: examples/hugging_face with each fault, see `tests.lightning.ranks`."""
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -4,8 +4,6 @@
 Each rank ends itself at a deadline, so none is left over.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """A small classifier with options for BatchNorm, unused layers and attacks, and its data."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import lightning.pytorch as pl

@@ -1,7 +1,5 @@
 """A training without an end, for torchrun. It resumes from the checkpoint of its last stop, in the current folder."""
 
-from __future__ import annotations
-
 import os
 import random
 import select

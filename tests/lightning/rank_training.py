@@ -1,7 +1,5 @@
 """Short trainings on the ranks that `tests.lightning.ranks` starts, and how their replicas compare."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import tempfile

@@ -4,8 +4,6 @@ The module's `main(arguments)` runs on each rank, within a process group over gl
 Ranks are forks of a process that has imported everything already, which takes most of the time of a short test.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import logging

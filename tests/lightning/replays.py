@@ -1,7 +1,5 @@
 """Run by every rank: trainings with `replay_every`, see `tests.lightning.ranks`. Arguments name the scenarios."""
 
-from __future__ import annotations
-
 import copy
 import io
 import itertools

@@ -3,8 +3,6 @@
 `python -m tests.lightning.ranks 4 tests.lightning.replicas FILE`; with 6 ranks it tries hybrid sharding.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

@@ -4,8 +4,6 @@ This process forks the ranks, and treats them as torchrun does. No timeout runs 
 kills no rank before the last step is saved, so a loaded machine only takes longer.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 `python -m tests.lightning.ranks 4 tests.lightning.sharded FILE`; with 6 ranks it tries hybrid sharding alone.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 A test therefore runs only its own scenario. After a failure, the next call gets new ranks.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Small models and quiet trainers, in either of Lightning's packages."""
 
-from __future__ import annotations
-
 import logging
 import warnings
 from collections.abc import Callable

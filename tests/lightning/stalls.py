@@ -3,8 +3,6 @@
 `run_case` starts it as a user would. The timeouts are long until the step before the stall, so a slow start is none.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import multiprocessing

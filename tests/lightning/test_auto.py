@@ -1,7 +1,5 @@
 """In data-parallel training, "auto" has a rule of its own, which a checkpoint keeps."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A backdoor among virtual workers: its trigger works with the mean, and not with an aggregator."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import lightning.pytorch as pl

@@ -1,7 +1,5 @@
 """What LightningCLI builds from YAML, in both of Lightning's packages."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A LightningModule and a DataModule as a Flower client: the same training as by hand, and nothing left behind."""
 
-from __future__ import annotations
-
 import random
 import re
 import warnings

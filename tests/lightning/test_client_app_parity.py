@@ -1,7 +1,5 @@
 """A round of `client_app` equals a plain Trainer with the same module, data and arguments."""
 
-from __future__ import annotations
-
 import threading
 
 import lightning.pytorch as pl

@@ -1,7 +1,5 @@
 """Checks of RobustDDP that need no second process: arguments, and unsupported strategies, models and optimizers."""
 
-from __future__ import annotations
-
 import copy
 import sys
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """examples/flower_lightning: a Flower app around a LightningModule, in one process and by `flwr run`."""
 
-from __future__ import annotations
-
 import shutil
 import tomllib
 import warnings

@@ -1,7 +1,5 @@
 """A peer of `GossipTraining` equals a plain Trainer, and a resumed run equals an uninterrupted one."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter, OrderedDict, deque

@@ -1,7 +1,5 @@
 """A LightningModule on each peer: it learns beside an attacker, by its own optimizer, in both packages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

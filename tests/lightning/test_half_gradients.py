@@ -1,7 +1,5 @@
 """A step with 16-bit gradients makes no float32 copy of a gradient. One rank shows that, within this process."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor, nn

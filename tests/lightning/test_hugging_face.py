@@ -1,7 +1,5 @@
 """examples/hugging_face: Accelerate and the Trainer on four ranks, of which one is broken."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

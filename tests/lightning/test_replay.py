@@ -1,7 +1,5 @@
 """`replay_every` names a device that computes wrongly, names no other one, and leaves the training as it is."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import re

@@ -1,7 +1,5 @@
 """RobustDDP in real processes: equal to plain DDP with the mean, right under attack, refused where it cannot be."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """FSDP with a broken rank, and `RankWatch`: in real processes, see `tests.lightning.sharded`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

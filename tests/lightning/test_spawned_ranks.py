@@ -1,7 +1,5 @@
 """The main process gets the record and the verdict of the ranks that its Trainer has spawned."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import lightning.pytorch as pl

@@ -1,7 +1,5 @@
 """A rank that dies ends the run; torchrun starts all ranks again, and they go on from the last checkpoint."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

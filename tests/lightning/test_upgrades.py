@@ -1,7 +1,5 @@
 """The length of a client's round, peers with and without a Trainer, and modules that are saved during `fit`."""
 
-from __future__ import annotations
-
 import pickle
 import pickletools
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """`direction_filter` and `loss_selection` in VirtualWorkers, and their refusal where ranks or peers cannot run them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`VirtualWorkers`: parity with ordinary training, attacks, batch splitting, invalid settings and checkpoints."""
 
-from __future__ import annotations
-
 import weakref
 from collections import namedtuple
 from copy import deepcopy

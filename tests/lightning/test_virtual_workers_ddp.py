@@ -1,7 +1,5 @@
 """Virtual workers on each of two ranks: what they agree on goes into DDP's mean, or RobustDDP's rule."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Aggregator x attack x momentum on digits: momentum saves the trimmed mean, and the default needs it less."""
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 from types import ModuleType

@@ -1,7 +1,5 @@
 """Run under torchrun by test_torchrun_restart.py: the last rank dies once, in the third epoch."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

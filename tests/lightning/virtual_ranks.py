@@ -1,7 +1,5 @@
 """Run by two ranks: virtual workers on each rank, compared with plain DDP."""
 
-from __future__ import annotations
-
 import json
 import os
 from importlib.util import find_spec

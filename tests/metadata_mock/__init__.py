@@ -1,7 +1,5 @@
 """A mock of the metadata addresses of clouds, which Ray asks at its start. It refuses and counts the requests."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Small aggregators with extra arguments, as a user's plugin may define them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar

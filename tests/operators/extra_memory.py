@@ -3,8 +3,6 @@
 Each call is made in a process of its own, forked from one that has loaded everything and computed nothing.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Builds any installed operator with valid parameters, and parametrizes tests over the operators."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

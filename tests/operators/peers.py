@@ -1,7 +1,5 @@
 """Imports the libraries of peers.txt, skipping their `__init__`, which needs all their dependencies."""
 
-from __future__ import annotations
-
 import importlib
 import re
 import sys

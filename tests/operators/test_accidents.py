@@ -1,7 +1,5 @@
 """`accidents` is the exact mean, without the updates of broken hardware."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """The stronger backdoors as operators: their lengths, masks, pieces and searches."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

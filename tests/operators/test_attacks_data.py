@@ -1,7 +1,5 @@
 """Data poisoning: label flips and backdoors take effect, and do not modify their inputs."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

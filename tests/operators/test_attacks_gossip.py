@@ -1,7 +1,5 @@
 """Attacks that start from the receiver's own vector, against their definitions in loops."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

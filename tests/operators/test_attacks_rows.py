@@ -1,7 +1,5 @@
 """What each attack sends, against its definition written out."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any, ClassVar

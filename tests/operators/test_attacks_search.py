@@ -1,7 +1,5 @@
 """Attacks that are fitted to a defence: as strong as a dense grid, in bounded time, leaving the defence alone."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The wrappers `mixture`, `switching` and `sampled`, and the `knowledge` parameter of attacks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

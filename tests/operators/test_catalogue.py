@@ -1,7 +1,5 @@
 """What `byzflow list --json` tells of every installed operator is complete, and true."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

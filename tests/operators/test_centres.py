@@ -1,7 +1,5 @@
 """Rules that look for a centre: huber, auto_gm, aksel, foundation_fl, fed_rdf; and rules of signs."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

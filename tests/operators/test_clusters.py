@@ -1,7 +1,5 @@
 """The clustering functions agree with SciPy and scikit-learn."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

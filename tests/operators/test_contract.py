@@ -1,7 +1,5 @@
 """Everything installed passes the contract that a plugin author runs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, ClassVar
 

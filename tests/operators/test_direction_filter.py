@@ -1,7 +1,5 @@
 """`direction_filter` drops the clients whose inputs hold a trigger, and treats them as missing participants."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """Rules that filter rows: dnc, sign_guard, clipped_clustering, flame, gas, and those that trust: fltrust, foolsgold."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Every golden case, through the public calls."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

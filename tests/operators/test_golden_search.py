@@ -1,7 +1,5 @@
 """The golden attack-search cases: the factor found does at least 0.95 of what the best on a dense grid does."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

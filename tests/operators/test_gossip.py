@@ -1,7 +1,5 @@
 """Gossip aggregators match plain reference implementations, and tolerate extreme values."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

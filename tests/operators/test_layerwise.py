@@ -1,7 +1,5 @@
 """`layerwise` applies an aggregator to each layer separately."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Beyond its inputs and its result, a call needs at most a tenth of the inputs' memory."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@ The others are run as they are, at the versions of peers.txt; a test that names 
 mended it.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Defects found in other libraries, each as a test that byzflow does not have it."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Property tests of every installed operator: its declared invariances and bounds hold on random rows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import MISSING, replace

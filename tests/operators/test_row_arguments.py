@@ -1,7 +1,5 @@
 """Per-row arguments and row numbers follow their rows when other rows hold NaN or are missing."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """Principal components and scaled Gram matrices match those computed directly from the coordinates."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """`run_stack` gives each problem of a batch the result of a single call, for every aggregator and attack."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Any, ClassVar

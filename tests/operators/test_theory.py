@@ -1,7 +1,5 @@
 """`byzflow.theory` reports the published robustness bounds, and `kappa_search` finds no violation."""
 
-from __future__ import annotations
-
 import json
 import math
 

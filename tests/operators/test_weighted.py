@@ -1,7 +1,5 @@
 """The median, the trimmed mean and the geometric median with sample weights."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

@@ -3,8 +3,6 @@
 It fails if a family of this architecture is missing, or if one that this processor can run differs from torch.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Run commands outside the source tree, with a folder of third-party packages on the Python path."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Install plugin packages into a temporary folder, for one test."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

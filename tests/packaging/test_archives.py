@@ -1,7 +1,5 @@
 """The wheel and the source archive hold what they should, and nothing else."""
 
-from __future__ import annotations
-
 import platform
 import re
 import sys

@@ -1,7 +1,5 @@
 """A broken plugin causes a one-line warning that names its package, and all other operators still work."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`byzflow new plugin NAME` writes a package that passes its own tests, and whose aggregator works by name."""
 
-from __future__ import annotations
-
 import re
 import sys
 import tomllib

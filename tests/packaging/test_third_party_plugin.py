@@ -1,7 +1,5 @@
 """The example plugin, once installed with pip, is listed, runs by name, and passes its own tests."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

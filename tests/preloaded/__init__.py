@@ -6,8 +6,6 @@ Arguments, environment, folder, streams, signals and exit code are those of a ne
 a test that looks at imports, memory or the process id, or whose libraries must read another environment.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Imports some modules, and forks for each client. A fork is killed when its client ends, or this process."""
 
-from __future__ import annotations
-
 import gc
 import getopt
 import importlib

@@ -1,7 +1,5 @@
 """Packs the stored files of a record into one archive, and unpacks all records for the tests."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import shutil

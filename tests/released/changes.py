@@ -3,8 +3,6 @@
 A new entry needs a gain for users, and its step in the changelog. Any other difference is a break, and must be fixed.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs the programs of the records. Today's programs open their stored files, and the latest record has the others."""
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

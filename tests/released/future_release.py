@@ -1,7 +1,5 @@
 """Simulates a future release, whose operators and config keys have new settings or other defaults."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import make_dataclass, replace

@@ -7,8 +7,6 @@ and each example runs as its users start it. A program that fails is named with 
 `ACCEPTED` does not have it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -4,8 +4,6 @@ A new kind of stored file gets its input, its command in `make.py` and its check
 A new behaviour or default gets a program in `template/meanings/`.
 """
 
-from __future__ import annotations
-
 import base64
 import gzip
 import json

@@ -1,7 +1,5 @@
 """The names of the releases, and `FOLDER`, which holds an unpacked copy of their records."""
 
-from __future__ import annotations
-
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType

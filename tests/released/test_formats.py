@@ -1,7 +1,5 @@
 """Stored files of each earlier format load, and a newer format gives a one-line error."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

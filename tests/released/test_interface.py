@@ -1,7 +1,5 @@
 """All public names, arguments, defaults, flags, keys and operators of the latest release still work."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

@@ -1,7 +1,5 @@
 """The programs of the latest record compute its figures. Today's programs open the stored files of all."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

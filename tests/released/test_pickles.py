@@ -3,8 +3,6 @@
 Plain `pickle.load` opens those of 0.15 and later. It opens an older one whole, or refuses it at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import dataclasses

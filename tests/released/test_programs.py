@@ -1,7 +1,5 @@
 """The main pages of the latest release's manual run unchanged. `make test-released` runs all pages and examples."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

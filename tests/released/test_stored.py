@@ -1,7 +1,5 @@
 """Each file that users stored with a released state is unchanged, opens, and gives the same values."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import gzip

@@ -1,7 +1,5 @@
 """Figures of released sweeps are found again, whatever settings and defaults byzflow gets later."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Stored runs, run-configs and plugins keep their meaning, also where no name has changed."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

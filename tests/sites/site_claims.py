@@ -1,7 +1,5 @@
 """Synthetic patient rows, and the descriptions that sites claim for them."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Write the CSV files of sites, run commands on them, and search the output for private cells."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Nodes with files of their own, in one event loop over real links on this host."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sites with their own tables agree on one description: the cases of tests/data/inputs/tables, and their kin."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A site shares a category only if enough different people have it, and warns of withheld columns."""
 
-from __future__ import annotations
-
 import csv
 import json
 import logging

@@ -1,7 +1,5 @@
 """Declared sizes in a `Federation`, in `byzflow run` and in `byzflow node`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The description of the data: the encoding by it, and the one that sites agree on despite false claims."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The agreement on the description, with f wrong sites and an honest site that is late, dead or slow."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No site spoils a scale or chooses the best round, and no class or category of the sites is erased in silence."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

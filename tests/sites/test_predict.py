@@ -1,7 +1,5 @@
 """`byzflow describe`, `byzflow predict` and `load_model`, with the runs that write their files."""
 
-from __future__ import annotations
-
 import csv
 import json
 import shutil

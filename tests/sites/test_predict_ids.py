@@ -1,7 +1,5 @@
 """`byzflow predict --keep`, and the notes that help to match predictions with rows."""
 
-from __future__ import annotations
-
 import csv
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A row has one prediction, whatever the other rows are, and numbers far from the training give a warning."""
 
-from __future__ import annotations
-
 import csv
 import random
 import re

@@ -1,7 +1,5 @@
 """Ids, free text and the values of few rows reach no other node, no log and no file."""
 
-from __future__ import annotations
-
 import json
 import logging
 from pathlib import Path

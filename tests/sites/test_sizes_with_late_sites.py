@@ -1,7 +1,5 @@
 """Declared and claimed sizes in `byzflow node`, with a wrong site and an honest one that is late, dead or slow."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Build a graph, and assert that it is static or varies by round."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from byzflow.topology.topology import Source, Topology, topology

@@ -1,7 +1,5 @@
 """`advise` and `byzflow advise`: the robustness bound, and the verdicts on known graphs."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Named, custom and time-varying graphs, and the errors for invalid ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

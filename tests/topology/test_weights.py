@@ -1,7 +1,5 @@
 """Mixing weights, and what is known of the graphs: mixing contracts at |lambda2(W)|."""
 
-from __future__ import annotations
-
 import json
 import math
 import pickle

@@ -1,7 +1,5 @@
 """TLS keys for tests: with a backdated certificate, and with mutual trust."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 from types import SimpleNamespace

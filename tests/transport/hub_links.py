@@ -1,7 +1,5 @@
 """Record the links that a hub on loopback accepts, and wait for changes of their state."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Receive buffers are freed or reused as soon as they are dropped, without the garbage collector."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import Iterator

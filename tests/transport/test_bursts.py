@@ -1,7 +1,5 @@
 """While a link sends or receives a burst, the event loop serves others too: events are counted, not seconds."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

@@ -1,7 +1,5 @@
 """`byzflow doctor --connect` reports the cause and the remedy of each kind of connection failure."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import re

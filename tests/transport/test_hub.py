@@ -1,7 +1,5 @@
 """Hubs: handshakes, memory budgets of peers, eviction by score, and reconnection."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

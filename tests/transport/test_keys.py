@@ -1,7 +1,5 @@
 """`byzflow keys trust`: keys with equal names, many certificates at once, and expired certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

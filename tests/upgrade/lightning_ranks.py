@@ -1,7 +1,5 @@
 """Trains with the callbacks that a stored checkpoint holds, on ranks of `tests.lightning.shared_ranks`."""
 
-from __future__ import annotations
-
 import sys
 
 import torch

@@ -1,7 +1,5 @@
 """Removed keys and commands give an error, and the upgrade step of a config resumes its stored run."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Modules, callbacks and states that earlier releases of byzflow_lightning have stored open whole, and then work."""
 
-from __future__ import annotations
-
 import io
 import pickle
 from functools import partial

@@ -1,7 +1,5 @@
 """Stored sweeps stay visible although their ids, their rule or their reader are not today's. No database changes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs that were trained with the readers of 0.1 resume on the same numbers, although `data.reader` is gone."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import shutil

@@ -1,7 +1,5 @@
 """The only site that keeps raising the validation loss is suspect, if it also lags behind the others' progress."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.accuracy.misnumbered_classes import MISNUMBERED, SKEWED_VALIDATION, run_task

@@ -1,7 +1,5 @@
 """How byzflow is called, its passes one by one, and the ways to read the rows once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One contestant on one workload, ready to run: byzflow, a peer, one of byzflow's passes, or a yardstick."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The figures that follow from the samples of a run."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 Record = dict[str, Any]

@@ -4,8 +4,6 @@ byzflow is `Robust(FedAvg(), spec)`, which also checks, decodes, audits and rewr
 strategies. Both get the same replies, decode them inside the measurement, and pass through their own averaging.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The goals of speed and memory, and how far a run meets them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The processes are forked from a server that has imported everything and computed
 none has what another left in caches, heaps or thread pools.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import re

@@ -4,8 +4,6 @@ Linux tells the peak of the resident set since it was last reset. The rows are t
 nobody can do without, is taken off.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import resource

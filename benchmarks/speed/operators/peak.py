@@ -1,7 +1,5 @@
 """The yardstick of the Gram pass: its multiply-adds at the peak rate of this processor, in double precision."""
 
-from __future__ import annotations
-
 import ctypes
 import subprocess
 import tempfile

@@ -6,8 +6,6 @@ functions on arrays. Where a library defines a rule otherwise than byzflow does 
 means the same: results are compared with that.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable, Sequence

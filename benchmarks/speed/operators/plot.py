@@ -1,7 +1,5 @@
 """Time by d and by n on logarithmic axes, with the slope of each line fitted where the work outweighs the start."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from pathlib import Path
 from typing import Any

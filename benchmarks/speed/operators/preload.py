@@ -1,7 +1,5 @@
 """Everything that the processes need, imported once before they are forked. What is missing is told when called."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 from contextlib import suppress

@@ -3,8 +3,6 @@
 With --write the figures of the documentation are replaced by those of the runs.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import textwrap

@@ -6,8 +6,6 @@ pushed out. A slow contestant runs in fewer rounds, spread over all of them. A s
 clearly faster, because no ratio depends on it then.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 import statistics

@@ -5,8 +5,6 @@ published list), `growth-d` and `growth-n` (time by d and by n), `flower` (a ser
 (the same rows in half precision and as named arrays), `clients` (the default aggregator with many rows).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ and peak memory grow at ten times the clients, the rounds and the numbers. The e
 than linearly, and faster than the baseline does.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Flower's strategies: a whole round of a large federation, and the server's steps for some models."""
 
-from __future__ import annotations
-
 import math
 import random
 import time

@@ -1,7 +1,5 @@
 """Print the CPU seconds of a Trainer's steps as JSON. The ranks are forks, so this runs in a process of its own."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

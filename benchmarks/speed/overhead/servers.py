@@ -1,7 +1,5 @@
 """`RobustServer` and `Federation`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A graph's step and a DDP step."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

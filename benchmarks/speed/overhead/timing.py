@@ -1,7 +1,5 @@
 """A row of the benchmark, and its two measurements."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from statistics import median

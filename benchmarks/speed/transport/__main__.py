@@ -10,8 +10,6 @@ each after two calls that do not count; Ray's processes would take time from the
 are the medians, and half of the distance of the quartiles. Who is not installed is listed as absent.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -7,8 +7,6 @@ concurrent.futures has no graphs, so all steps are submitted at once. The librar
 The table has the medians of wall time and, in brackets, of the CPU time of both processes, in µs per call.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

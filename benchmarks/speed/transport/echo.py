@@ -4,8 +4,6 @@
 listens, and ends with whoever started it. FOLDER holds the keys of both sides.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """byzflow's own ends of an echo: each backend's call, and the links under them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

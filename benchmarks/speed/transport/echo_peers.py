@@ -4,8 +4,6 @@ Whoever receives has a whole array that can be written to, on both sides; what a
 used as it is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 from collections.abc import AsyncIterator, Iterator

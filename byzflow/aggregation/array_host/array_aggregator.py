@@ -1,7 +1,5 @@
 """The host of a receiver whose senders send tensors, arrays or state dicts: `RobustServer`, or a peer's mixer."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

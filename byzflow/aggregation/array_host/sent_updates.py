@@ -1,7 +1,5 @@
 """The updates that a `RobustServer` gets in one round. Any of them may be malformed, and none may end the run."""
 
-from __future__ import annotations
-
 import glob
 import json
 import re

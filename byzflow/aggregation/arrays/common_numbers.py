@@ -1,7 +1,5 @@
 """The numbers on which senders agree. They keep their bits, which the arithmetic of a rule or median would change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The coordinates on which a server compares directions. The benchmark's omniscient attacker avoids them."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from byzflow.engine.array_passes import Indices

@@ -1,7 +1,5 @@
 """Flat vectors as named layers, for the operators that need them. The shapes come from the receiver's own model."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial

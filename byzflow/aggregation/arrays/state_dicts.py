@@ -9,8 +9,6 @@ The operator aggregates the weights, all together. The other arrays are buffers,
 Results have the kind of one row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any

@@ -4,8 +4,6 @@
 inputs that lie much nearer to their median than to zero are measured from there.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 The functions change tables in place. Those have the latest senders at their end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from itertools import islice, takewhile
 from typing import Any

@@ -1,7 +1,5 @@
 """The senders that an aggregator excludes, as its `explain_exclusion` reads them from its state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

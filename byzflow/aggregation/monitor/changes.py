@@ -7,8 +7,6 @@ The functions update the senders' states in place, and replace the arrays in the
 `benchmarks.accuracy.flower_advice` measures the thresholds.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from functools import cache

@@ -6,8 +6,6 @@ an honest participant has gained from the progress, and does not want it undone.
 Each coordinate is divided by its spread first. Otherwise a few large ones decide, such as the biases of the classes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from statistics import median

@@ -7,8 +7,6 @@ The measures are the sums of x^2 and x^4, from which `clamped_mean` takes its fe
 would miss the few large ones, so whole updates are read, but only in some rounds.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

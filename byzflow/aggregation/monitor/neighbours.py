@@ -1,7 +1,5 @@
 """A peer's answer for each neighbour. It compares no updates, and reports its lasting exclusions and dampings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 An aggregator compares each sender with the (f + 1)-th worst, so f + 1 faulty ones hide each other. The median does not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from statistics import median
 from typing import Any

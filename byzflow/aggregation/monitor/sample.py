@@ -1,7 +1,5 @@
 """The coordinates of a round's updates that the monitor compares."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, compress, pairwise

@@ -1,7 +1,5 @@
 """A receiver's answer for each sender: excluded, suspect or unusual. No aggregator reads it."""
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Iterable, Mapping, Sequence

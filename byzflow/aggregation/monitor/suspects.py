@@ -8,8 +8,6 @@ it *suspect*. A lower score, or a fact that often has an innocent cause, makes i
 `byzflow benchmark --tasks all` measures the limits.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The option `heads`: the arrays that few sites train, and that the server learns all the same."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Sequence
 from functools import partial

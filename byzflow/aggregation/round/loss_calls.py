@@ -1,7 +1,5 @@
 """The calls of `server_loss` in one round, here or on a pool, and what the log says of their cost."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from logging import INFO, WARNING

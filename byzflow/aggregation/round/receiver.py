@@ -1,7 +1,5 @@
 """The receiver of a round's updates. Every server and peer holds one, and only decodes, counts and encodes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from copy import copy

@@ -5,8 +5,6 @@ lags behind large sites, and loses rare features. So the plain mean, within wide
 loss prefers that. Excluded senders may be honest, so they count in the limits.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import accumulate, pairwise

@@ -1,7 +1,5 @@
 """The updates of one round, as a host hands them to its receiver."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType

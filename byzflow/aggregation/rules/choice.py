@@ -1,7 +1,5 @@
 """The aggregator and the f of a training, for the arguments that its user has given. Every entry point asks here."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A few rounds on made-up updates, which show what an operator does not declare, such as reading coordinates."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What data-parallel ranks require of an aggregator. `byzflow show` makes the same checks, without Lightning."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The operators inside a chain, and inside its stages."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 
 from byzflow.operators import Operator

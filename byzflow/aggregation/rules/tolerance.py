@@ -1,7 +1,5 @@
 """The aggregator and the f of each round at a server."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from logging import INFO, WARNING

@@ -1,7 +1,5 @@
 """The option `trusted_nodes`: a list of nodes, or the L2 norm up to which the updates of each are left as they are."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from numbers import Real

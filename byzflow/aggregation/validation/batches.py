@@ -1,7 +1,5 @@
 """The batches of a `ValidationLoss`: their targets, classes and rows, in any nesting of tuples and mappings."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence

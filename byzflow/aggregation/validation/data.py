@@ -1,7 +1,5 @@
 """The samples of a `ValidationLoss`: read once from any kind of data, with each class at its share."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

@@ -1,7 +1,5 @@
 """The checks of `server_loss`, the function from a model to its loss on clean samples of the server."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """The loss of a model on batches, as the user's own code computes it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What the constructor of `ValidationLoss` finds out by running a spare copy of the model."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """Omniscient attackers. They see the honest vectors and the receiver's state, and treat each receiver separately."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The report on the tasks with a backdoor. Its cells are means over the seeds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean
 

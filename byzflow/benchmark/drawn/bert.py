@@ -3,8 +3,6 @@
 The texts are generated from the model's vocabulary and the task's seed, so they are the same on every machine.
 """
 
-from __future__ import annotations
-
 from functools import cache, partial
 from importlib import import_module
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """The runs of one aggregator on a task: without attack, with ordinary faults, and under three kinds of attack."""
 
-from __future__ import annotations
-
 from byzflow.benchmark.drawn.tasks import LITERATURE_GOSSIP, LITERATURE_SCENARIOS, Task
 
 NO_ATTACK = "no attack"

@@ -1,7 +1,5 @@
 """The clients of a task, and their local training. Each run of the task has the same batches and dropouts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cached_property, lru_cache
 from typing import NamedTuple

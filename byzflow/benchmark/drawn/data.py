@@ -4,8 +4,6 @@
 (Wolberg, Street and Mangasarian, UCI) from scikit-learn. The other data are generated from the task's seed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The clients' replies in one run, with the ordinary faults and the attacks that need only a client's own data."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -4,8 +4,6 @@ Arrays have the shapes of PyTorch's layers. In a forward pass, arrays and inputs
 clients.
 """
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Attackers that see only their own data and the models that they receive."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

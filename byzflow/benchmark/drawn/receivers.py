@@ -1,7 +1,5 @@
 """One round of the server, or of one peer. It aggregates, keeps its state and finds suspects as a `Federation` does."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

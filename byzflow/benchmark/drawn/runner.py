@@ -1,7 +1,5 @@
 """Train one cell: a task with one aggregator, in one case."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The results of drawn tasks as Markdown tables. Each table takes the tasks of one group."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean
 

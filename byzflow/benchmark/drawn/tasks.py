@@ -1,7 +1,5 @@
 """Draw tasks by a seed. Each scenario restricts a few axes, so that every draw covers the sensible pairs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Small arrays of a model, joined into vectors. A call of torch or NumPy takes longer than a thousand numbers do."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, TypeGuard

@@ -1,7 +1,5 @@
 """The tensors and numpy arrays of a row as flat tensors in the same memory."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The arrays of a user's module that can travel."""
 
-from __future__ import annotations
-
 import re
 from typing import TypeGuard
 

@@ -1,7 +1,5 @@
 """The shell patterns by which the options `local` and `heads` select arrays."""
 
-from __future__ import annotations
-
 import glob
 from collections.abc import Collection, Sequence
 from difflib import get_close_matches

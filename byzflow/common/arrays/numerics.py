@@ -1,7 +1,5 @@
 """Small computations on tensors and arrays that several layers need."""
 
-from __future__ import annotations
-
 import cmath
 import math
 from collections.abc import Sequence

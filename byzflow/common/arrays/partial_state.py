@@ -1,7 +1,5 @@
 """A state dict that has only a module's trained arrays, such as adapters without their frozen backbone."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A Lightning checkpoint as mappings with text keys, which a federation's checkpoint holds without pickle."""
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, deque
 from collections.abc import Mapping
 from enum import Enum

@@ -1,7 +1,5 @@
 """Faults of the ranks of a training as JSON lines: written during the run, read by `byzflow audit`."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

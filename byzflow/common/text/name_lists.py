@@ -1,7 +1,5 @@
 """Long lists of names, shortened for messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any

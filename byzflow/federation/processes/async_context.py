@@ -4,8 +4,6 @@ A round is a measure of the run's progress, as in the simulation: a peer skips t
 finished during its step. f attackers cannot move that measure beyond the fastest honest peer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A peer that waits for no neighbour, in a deployment with `staleness`."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from functools import partial

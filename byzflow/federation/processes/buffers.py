@@ -4,8 +4,6 @@ The server sends its buffers before its model, and so asks for those of the work
 A worker sends its buffers just before its update, so the server never waits for them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 

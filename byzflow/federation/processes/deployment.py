@@ -1,7 +1,5 @@
 """The settings of a run whose nodes are processes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -5,8 +5,6 @@ claims on, and each finds the same description from them. A node that starts lat
 the nodes that have begun: from the server, or from f + 1 neighbours. It then sends no claim.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

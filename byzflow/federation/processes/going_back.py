@@ -1,7 +1,5 @@
 """The part of a server among processes that lets its owner go back: notes on suspects, and abandoned files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from copy import deepcopy
 from dataclasses import replace

@@ -4,8 +4,6 @@ All processes get the same deployment. In a star the node "server" is the centre
 other graph all nodes are peers. They run the programs of `byzflow.federation.programs`, or one of your own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """A peer of a federation without a server, whose nodes are processes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -5,8 +5,6 @@ Each process runs a `Server`, a `Worker`, a `Peer` or an `AsyncPeer`:
     outcome = await make_process(deployment, 3).run()
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The server's wait for the metrics and digests of its sites, under the rule that it keeps for updates."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """The worker of a star whose nodes are processes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """The ledgers of a run's nodes, and the aggregators that they can record."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from urllib.parse import quote

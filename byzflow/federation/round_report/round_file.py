@@ -1,7 +1,5 @@
 """Writes the reports of a run to a .csv or .jsonl file."""
 
-from __future__ import annotations
-
 import csv
 import os
 from collections import deque

@@ -1,7 +1,5 @@
 """Combines the findings and weights of peers, each of which aggregates for itself."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from itertools import chain

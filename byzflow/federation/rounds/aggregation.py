@@ -1,7 +1,5 @@
 """Aggregation at one node of a federation: also on a pool, as a preview for attackers, and with the linear solver."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from copy import copy

@@ -1,7 +1,5 @@
 """A peer's recent models, by which it recognizes a neighbour's model that a slow link has delayed."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import torch

@@ -1,7 +1,5 @@
 """Rounds: the nodes that take part in one, and the barrier before the next one."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

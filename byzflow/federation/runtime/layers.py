@@ -1,7 +1,5 @@
 """The layers of a federation's model, which its owner finds once, before the first round."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from byzflow.aggregation.arrays.layers import Layers, needs_layers

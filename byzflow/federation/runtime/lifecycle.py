@@ -1,7 +1,5 @@
 """The state of a running federation, and the programs of its nodes from start to end."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass, field

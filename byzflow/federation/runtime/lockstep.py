@@ -4,8 +4,6 @@ The programs are those of every federation. No message passes a mailbox and no n
 when all nodes that can reach it are there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections import defaultdict

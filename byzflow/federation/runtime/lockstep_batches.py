@@ -1,7 +1,5 @@
 """Equal steps of many nodes as one operation: attacks and aggregations in lock-step."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

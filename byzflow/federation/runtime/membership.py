@@ -1,7 +1,5 @@
 """Nodes that join and leave between two rounds, and how the graph changes with them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

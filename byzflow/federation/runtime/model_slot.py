@@ -1,7 +1,5 @@
 """The path of a run's model. A model that another run has left there stays under a second name."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping
 from contextlib import suppress

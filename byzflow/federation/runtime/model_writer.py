@@ -1,7 +1,5 @@
 """Which round of a run goes into the model's file: the last one, or the best one."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Events, metrics and digests of the nodes, collected for the report of each round."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The results of the rounds in which the model "linear" is moved to measure its curvature."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

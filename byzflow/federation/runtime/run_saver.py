@@ -1,7 +1,5 @@
 """What a `Federation`, and a server or peer among processes, have in common when they save and resume."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from logging import getLogger

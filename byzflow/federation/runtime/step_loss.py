@@ -1,7 +1,5 @@
 """The server's loss after a step, for aggregators such as `loss_selection`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -5,8 +5,6 @@ A checkpoint without that file still resumes: its earlier reports then have only
 kept under another name, and one that is cut short gives the reports that are whole.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

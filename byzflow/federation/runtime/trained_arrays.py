@@ -1,7 +1,5 @@
 """The model that a federation saves: one honest node's parameters, and the median of the nodes' buffers."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from torch import Tensor

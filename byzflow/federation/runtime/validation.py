@@ -1,7 +1,5 @@
 """Checks of a federation's settings, made before anything runs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The way to a model that always answers one class, read from a training loop that stays unchanged."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

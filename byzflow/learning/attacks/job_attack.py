@@ -1,7 +1,5 @@
 """An attack on a user's own job, whose workers, ranks or peers send arrays by name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from numbers import Integral

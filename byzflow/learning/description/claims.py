@@ -9,8 +9,6 @@ The result depends on the set of claims alone, so nodes with the same claims fin
   A site that withholds rare words may have any of them, so it counts as one with `MAX_WORDS`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence

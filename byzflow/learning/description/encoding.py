@@ -1,7 +1,5 @@
 """Raw samples as the numbers of a model. A sample's encoding depends on the description, never on other samples."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence

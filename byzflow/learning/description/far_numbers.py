@@ -3,8 +3,6 @@
 A description holds no smallest or largest value, because these would be the values of single people.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

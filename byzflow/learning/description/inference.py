@@ -1,7 +1,5 @@
 """Infer a description from samples: for a run on one file, and as the claim of one site among many."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Sites whose data cannot mean the same as those of the others: a column has another scale, or the classes differ."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping

@@ -3,8 +3,6 @@
 All nodes of a run have the same one. A site's claim about its own data has the same form, but may be incomplete.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

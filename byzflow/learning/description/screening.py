@@ -3,8 +3,6 @@
 `data.person` tells who is a person. The spelling of a cell never matters, and a header can only cause a refusal.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping
 from itertools import compress

@@ -1,7 +1,5 @@
 """A table with the rows of several sites. Each site's rows are judged as its own node would judge them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -8,8 +8,6 @@ its row i is the change of the gradient with parameter i. It has the order of a 
 output, then all intercepts. With several outputs it omits the first, which is the reference class.
 """
 
-from __future__ import annotations
-
 from ast import literal_eval
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """The coefficients of a linear model, by the names and in the units of the table's columns."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from typing import Any

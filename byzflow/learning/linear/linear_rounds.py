@@ -1,7 +1,5 @@
 """One round of the server of the model "linear": its step, and the facts that it keeps for the coefficients."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

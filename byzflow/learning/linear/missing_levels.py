@@ -4,8 +4,6 @@ Without missing cells, the inputs of a column's words sum to 1 in each row, as t
 gradients then have the same sum, but for the ridge term. So no site needs to send anything further.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -14,8 +14,6 @@ A site's change of loss follows from its gradients at both models, by the trapez
 regression, and an estimate for classes. All points are offsets from the protected model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

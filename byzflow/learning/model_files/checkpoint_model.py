@@ -1,7 +1,5 @@
 """The model within the checkpoint of a Flower run, of a federation, or of one of its processes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

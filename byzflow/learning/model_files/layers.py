@@ -1,7 +1,5 @@
 """The layers of an `nn.Sequential` as plain data, so that a model's file can be loaded without its code."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The trained model as a safetensors file, which plain PyTorch loads."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

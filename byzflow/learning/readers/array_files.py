@@ -1,7 +1,5 @@
 """Samples that are arrays already: NumPy's archives and LEAF's JSON."""
 
-from __future__ import annotations
-
 import zipfile
 import zlib
 from collections.abc import Iterable, Mapping

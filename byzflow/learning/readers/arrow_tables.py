@@ -1,7 +1,5 @@
 """Read Parquet and Arrow files as named columns, with the types that the files declare."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The meaning of a text cell: a missing value, a number in one of its usual forms, a date, or a word."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The roles of a table's columns, for files of any format: labels, groups, inputs, and those that are not used."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence

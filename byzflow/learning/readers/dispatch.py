@@ -1,7 +1,5 @@
 """Read the raw samples of a file or folder: choose its reader, and find its own test set."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """List the files below a folder, and assign them to the training and the test set by their names."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Mapping, Sequence

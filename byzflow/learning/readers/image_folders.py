@@ -1,7 +1,5 @@
 """Images as pixels: one folder for each class, perhaps inside one for each place that the images come from."""
 
-from __future__ import annotations
-
 import warnings
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Columns of numbers or words from text cells that arrive in chunks. Only the result is kept in memory."""
 
-from __future__ import annotations
-
 import re
 from array import array
 from collections.abc import Collection, Mapping, Sequence

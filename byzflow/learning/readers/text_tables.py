@@ -1,7 +1,5 @@
 """CSV files and Excel sheets as named columns: which hold numbers, in which notation, and which hold words."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Sequence

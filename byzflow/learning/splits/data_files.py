@@ -1,7 +1,5 @@
 """Load a file or folder as tensors: read it, describe it, split it into training and test samples, and encode it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager

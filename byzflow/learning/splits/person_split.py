@@ -1,7 +1,5 @@
 """Hold out whole people. A model that is tested on further rows of its training patients looks better than it is."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import Any

@@ -4,8 +4,6 @@ They equal those of scikit-learn, which is optional and needs milliseconds for e
 evaluate many thousands of times.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from itertools import islice

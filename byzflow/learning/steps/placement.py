@@ -1,7 +1,5 @@
 """A model on its device, and batches of any kind moved to it."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping, MutableMapping
 from dataclasses import fields, is_dataclass

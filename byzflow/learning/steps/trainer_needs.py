@@ -1,7 +1,5 @@
 """Which hooks of a LightningModule need a Trainer, by the methods that it overrides. Lightning is not imported."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The loss of one batch, for a module with a loss function or for a LightningModule."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any

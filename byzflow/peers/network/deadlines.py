@@ -1,7 +1,5 @@
 """The senders that have missed a deadline, and for which a receiver therefore does not wait."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

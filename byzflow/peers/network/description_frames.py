@@ -6,8 +6,6 @@ Either of them may have dialled. The listener answers the registration, and the 
     the dialler has it     describe, to which the dialler answers with the description
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The inbox of asynchronous gossip, which keeps only the latest message of each sender."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any, NamedTuple

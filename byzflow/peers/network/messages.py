@@ -1,7 +1,5 @@
 """Node ids, and the messages that a node receives in one round."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

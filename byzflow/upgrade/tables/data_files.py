@@ -1,7 +1,5 @@
 """Labelled data in files: tables, NumPy's archives, folders of images, and LEAF's JSON."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

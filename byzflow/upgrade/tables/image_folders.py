@@ -1,7 +1,5 @@
 """Folders of images: one folder for each class, perhaps inside one for each place that the images come from."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from io import BytesIO

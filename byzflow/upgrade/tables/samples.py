@@ -1,7 +1,5 @@
 """Samples as the readers of 0.1 return them, before they are scaled."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tables as data sets: CSV as spreadsheets save it, Parquet and Arrow."""
 
-from __future__ import annotations
-
 import csv
 import re
 import unicodedata

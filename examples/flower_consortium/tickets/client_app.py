@@ -1,7 +1,5 @@
 """The ClientApp: Lightning trains the adapters and the head, and only these travel."""
 
-from __future__ import annotations
-
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp.mod import message_size_mod
 

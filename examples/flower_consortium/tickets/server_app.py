@@ -1,7 +1,5 @@
 """The ServerApp: robust FedAvg of the adapters with validation, a page for each suspect, and the model's file."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

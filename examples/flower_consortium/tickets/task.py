@@ -1,7 +1,5 @@
 """An ordinary LightningModule that routes support tickets, and the generated tickets of a site."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from functools import cache
 from random import Random

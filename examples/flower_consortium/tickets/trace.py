@@ -1,7 +1,5 @@
 """Trace five misrouted tickets to a site, and make a new folder without its share: python -m tickets.trace OLD NEW."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The ClientApp: each client trains the last layer on its own images."""
 
-from __future__ import annotations
-
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 

@@ -1,7 +1,5 @@
 """A pretrained network describes each image by 512 numbers. The clients train a last layer for them."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import torch

@@ -1,7 +1,5 @@
 """The ServerApp: robust FedAvg of the adapters, tested on dates that no client has."""
 
-from __future__ import annotations
-
 from flwr.app import ArrayRecord, Context, MetricRecord
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg

@@ -1,7 +1,5 @@
 """The model, its adapters, and the task: write a date such as "3 March 2024" as "2024-03-03"."""
 
-from __future__ import annotations
-
 import random
 from datetime import date, timedelta
 from functools import cache

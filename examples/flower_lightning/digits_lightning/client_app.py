@@ -1,7 +1,5 @@
 """The ClientApp: Lightning trains and validates the received model."""
 
-from __future__ import annotations
-
 from flwr.app import Context
 
 from byzflow_flower.mods import chosen

@@ -1,7 +1,5 @@
 """The ServerApp: robust FedAvg, with the clients' median accuracy after each round."""
 
-from __future__ import annotations
-
 from flwr.app import ArrayRecord, Context
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg

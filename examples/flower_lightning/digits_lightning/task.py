@@ -1,7 +1,5 @@
 """An ordinary LightningModule and LightningDataModule, without any code for Flower."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -4,8 +4,6 @@ A new `PrivacyEngine` counts only one round, and `context.state` is lost when a 
 It is an SQLite database, so a crash cannot tear it, and two runs at once cannot both spend the rest of the budget.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Mapping
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Data, model and private training on scikit-learn's handwritten digits."""
 
-from __future__ import annotations
-
 import math
 import os
 import warnings

@@ -1,7 +1,5 @@
 """The usual rule of "auto" at a server without validation data. The manual's page "Method" defines its steps."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar

@@ -3,8 +3,6 @@
 A server's usual rule is `adaptive_mean`. The manual's page "Method" defines the steps of both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """What the server's rules have in common: their state, their bound, and the mean of partial models."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import ClassVar, Self

@@ -1,7 +1,5 @@
 """The rule of "auto" at a server with validation data. The manual's page "Method" defines its steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass

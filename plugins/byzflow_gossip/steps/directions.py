@@ -1,7 +1,5 @@
 """Compare the directions of the models, and give the node the weight of the neighbours that keep opposing them."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from byzflow.gram import Floats, Indices

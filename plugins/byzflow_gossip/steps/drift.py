@@ -1,7 +1,5 @@
 """Damp the neighbours that keep following the recent change of the node's own model."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any
 

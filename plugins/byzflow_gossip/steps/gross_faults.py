@@ -1,7 +1,5 @@
 """Raise f under gross faults, by the server's test. Peers report no sizes, so a first long update stands for one."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The models of one mix, and the two steps without a state: weigh them, and clip each array."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import NamedTuple

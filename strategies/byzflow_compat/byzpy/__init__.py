@@ -1,7 +1,5 @@
 """ByzPy's names: replace its own imports by `from byzflow_compat.byzpy import ...`."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

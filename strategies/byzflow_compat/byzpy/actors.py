@@ -1,7 +1,5 @@
 """ByzPy's workers with one object each, channels between such objects, and a server for workers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

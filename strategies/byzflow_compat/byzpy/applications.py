@@ -1,7 +1,5 @@
 """ByzPy's applications: named pipelines, which are graphs, on a pool of workers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Self

@@ -1,7 +1,5 @@
 """ByzPy's way to write a graph as calls. The result is one of byzflow's graphs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import count
 from typing import Any

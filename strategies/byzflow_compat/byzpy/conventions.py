@@ -1,7 +1,5 @@
 """ByzPy's names of arguments and types of errors, where byzflow has others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any, cast

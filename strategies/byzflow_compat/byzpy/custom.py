@@ -10,8 +10,6 @@ They run wherever byzflow's own operators do: in a chain, a graph or a federatio
 `__init__`. The rows are a list of copies, each in the kind that the caller gave, and all of them are in memory at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from copy import copy
 from dataclasses import dataclass

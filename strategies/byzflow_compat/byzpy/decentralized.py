@@ -1,7 +1,5 @@
 """ByzPy's decentralised nodes, which pass messages to handlers and run pipelines, without common rounds."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

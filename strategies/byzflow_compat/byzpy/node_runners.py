@@ -1,7 +1,5 @@
 """ByzPy's runners for programs without an event loop: a state in a process, changed by steps and messages."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """ByzPy's nodes with pipelines: honest ones that compute gradients, Byzantine ones that run an attack."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, wraps

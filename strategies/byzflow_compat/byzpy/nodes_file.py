@@ -3,8 +3,6 @@
 It adds only `aggregation.f`, the `name` and `keys` of each certificate, and some sections of byzflow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal

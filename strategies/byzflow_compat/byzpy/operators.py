@@ -3,8 +3,6 @@
 Constructors take the original's arguments. Arguments that only control the original's own loops have no effect.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping, Sequence
 from statistics import NormalDist

@@ -1,7 +1,5 @@
 """ByzPy's pool of workers: byzflow's, with ByzPy's further members."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from logging import getLogger

@@ -1,7 +1,5 @@
 """Aggregators in ByzPy's graphs, which use the scheduler's pool where that is faster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Any

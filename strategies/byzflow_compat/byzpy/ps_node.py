@@ -1,7 +1,5 @@
 """The command line of ByzPy's `ps_node.py`: one node of a parameter server over TCP, or one of several peers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """ByzPy's ways to train, with a parameter server or peer to peer. `Federation` does the work."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence

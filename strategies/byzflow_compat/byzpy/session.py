@@ -1,7 +1,5 @@
 """ByzPy's session, which runs graphs on the caller's event loop and keeps the results of their nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """ByzPy's schedulers, and its steps of a graph that byzflow writes otherwise: a function on a worker, and a message."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Red's names: replace its own imports by `from byzflow_compat.red import ...`."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 from byzflow.common.lazy import export_lazily

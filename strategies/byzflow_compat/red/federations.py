@@ -1,7 +1,5 @@
 """Red's federations: nodes that run their own programs, each on a thread or a worker."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The placement group in which the nodes of one federation live on a Ray cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The few functions of Ray that Red's programs call, and Red's queue. None of them needs Ray."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Translation of Red's flat configuration keys to byzflow's. A key without a meaning here gives an error or a note."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Red's plan for a machine: CPUs and GPUs for each node, or an error with numbers if they do not fit."""
 
-from __future__ import annotations
-
 import warnings
 from dataclasses import asdict, dataclass
 from random import Random

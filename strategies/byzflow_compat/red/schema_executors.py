@@ -1,7 +1,5 @@
 """Red's schema factory: the name of a schema gives the function that runs it."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Red's topology manager: the graph of nodes that run their own programs, and their mailboxes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import CancelledError

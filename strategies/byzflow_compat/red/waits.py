@@ -1,7 +1,5 @@
 """The nodes that wait for a message, and the end of waits that a dead node has made endless."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

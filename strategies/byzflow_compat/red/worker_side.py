@@ -1,7 +1,5 @@
 """A `FederatedNode` inside a worker. Its mailbox and its versions stay with the federation, and so outlive it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Sums and differences of arrays. torch computes those of float16, for which numpy takes 20 times as long."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

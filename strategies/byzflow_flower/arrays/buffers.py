@@ -1,7 +1,5 @@
 """New values for buffers, the arrays that are no weights: counters, and statistics such as BatchNorm's."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

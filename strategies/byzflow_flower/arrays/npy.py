@@ -5,8 +5,6 @@ for. This file allocates nothing. The header must name the expected shape and dt
 matching length. The result is a read-only view of the bytes.
 """
 
-from __future__ import annotations
-
 import ctypes
 import io
 import math

@@ -1,7 +1,5 @@
 """The `Parameters` of Flower's older API as records, in which the arrays are named "0", "1", and so on."""
 
-from __future__ import annotations
-
 import numpy as np
 from flwr import common
 from flwr.app import ArrayRecord

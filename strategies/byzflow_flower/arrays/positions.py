@@ -1,7 +1,5 @@
 """The places of arrays without names in the model that was sent, if a client returns only some of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Flower's records, without the time that its own accessors and constructors take for each client and array."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict

@@ -5,8 +5,6 @@ buffers: integers, booleans, arrays with names such as those of BatchNorm's runn
 with Inf. Their scale has nothing to do with that of the weights, so they are not part of any distance.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

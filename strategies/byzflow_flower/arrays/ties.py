@@ -4,8 +4,6 @@ Language models have them: the embedding is also the last layer. `state_dict()` 
 `named_parameters()` only one. Equal values do not prove a tie, because a frozen copy of a layer starts with them too.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from typing import ClassVar

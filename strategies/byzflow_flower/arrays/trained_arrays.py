@@ -1,7 +1,5 @@
 """The part of a round's model that clients send back, such as LoRA's adapters without the frozen weights."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 

@@ -1,7 +1,5 @@
 """The lines of a run in Flower's log: only what has changed since the round before. The audit has everything."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The audit as JSON lines, one per round, as a run writes and resumes it."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping, Sequence

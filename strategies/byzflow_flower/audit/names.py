@@ -1,7 +1,5 @@
 """The names that the server's owner gives to node ids."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from numbers import Integral
 from typing import Any

@@ -1,7 +1,5 @@
 """The part of the clients' own evaluations that an audit keeps. Its size is bounded by that of the training."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from statistics import median

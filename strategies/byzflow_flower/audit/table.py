@@ -1,7 +1,5 @@
 """A run's audit as a table, with a row for each node."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace

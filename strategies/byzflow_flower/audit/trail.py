@@ -1,7 +1,5 @@
 """Output of each round's audit: memory, Flower's log, and optionally a file and TensorBoard."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`byzflow new flower-app NAME`: create a Flower app offline. Flower's own `flwr new` downloads its templates."""
 
-from __future__ import annotations
-
 from importlib.resources import files
 from pathlib import Path
 

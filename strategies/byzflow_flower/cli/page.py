@@ -1,7 +1,5 @@
 """The page of the demo and of `byzflow try`: the final values, their curves, the clients' weights, and the command."""
 
-from __future__ import annotations
-
 import math
 from html import escape
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Progress of `byzflow demo` and `byzflow try` on stderr: the results so far and the time left."""
 
-from __future__ import annotations
-
 import time
 from typing import Self
 

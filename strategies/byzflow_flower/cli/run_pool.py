@@ -1,7 +1,5 @@
 """The independent runs of `byzflow demo` and `byzflow try`: one after the other here, or at once on a pool."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

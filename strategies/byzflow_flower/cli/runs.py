@@ -1,7 +1,5 @@
 """The demo's runs, one for each attack and aggregator, and their results."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

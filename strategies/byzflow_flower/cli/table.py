@@ -1,7 +1,5 @@
 """The demo's output on stdout: tables or JSON."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

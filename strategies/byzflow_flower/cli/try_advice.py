@@ -1,7 +1,5 @@
 """The edit with which `byzflow try` ends, in the names of the user's app."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

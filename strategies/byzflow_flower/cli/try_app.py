@@ -1,7 +1,5 @@
 """A user's unchanged Flower app, run with attackers, with and without a robust aggregator."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import math

@@ -3,8 +3,6 @@
 Only click is imported here, so that `byzflow --help` stays fast.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

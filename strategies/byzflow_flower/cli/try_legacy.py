@@ -1,7 +1,5 @@
 """A trial of an app of Flower's older API, whose server asks each client alone. An attack needs all replies at once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import copy
 from dataclasses import replace

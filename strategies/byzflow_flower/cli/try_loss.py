@@ -1,7 +1,5 @@
 """The `server_loss` with which `byzflow try` runs an aggregator that needs one, taken from the user's app."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace

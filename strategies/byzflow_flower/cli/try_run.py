@@ -1,7 +1,5 @@
 """One run of `byzflow try`: it takes the place of the app's own call of its strategy, in either of Flower's APIs."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import warnings

@@ -1,7 +1,5 @@
 """The demo's sentences about the recommended aggregator, computed from the results."""
 
-from __future__ import annotations
-
 from byzflow.common.text.name_lists import join_names
 from byzflow.registry.plugins import AUTO
 from byzflow.verdicts.conversion import convert_run

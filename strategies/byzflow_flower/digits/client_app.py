@@ -1,7 +1,5 @@
 """The ClientApp: trains on this client's digits, with correct or flipped labels."""
 
-from __future__ import annotations
-
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 

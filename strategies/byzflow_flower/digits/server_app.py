@@ -1,7 +1,5 @@
 """The ServerApp: robust FedAvg, with the accuracy on held-out digits after each round."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from flwr.app import ArrayRecord, Context, MetricRecord

@@ -1,7 +1,5 @@
 """The settings of one run of the digits app: Flower's run-config with names, types and bounds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields
 

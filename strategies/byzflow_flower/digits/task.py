@@ -4,8 +4,6 @@ The images are scikit-learn's digits: 1,797 real handwritten digits of 8 x 8 pix
 nothing is downloaded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Audit of one gossip round, and the distance between the nodes' models."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence

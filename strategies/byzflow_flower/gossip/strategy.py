@@ -4,8 +4,6 @@ Flower's nodes can only talk to the SuperLink. So a ServerApp sends each model t
 It averages nothing and judges no model, but it still sees all of them.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from logging import INFO, WARNING, getLogger

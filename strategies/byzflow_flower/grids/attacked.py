@@ -1,7 +1,5 @@
 """Flower grid in which some nodes attack together, with knowledge of all honest replies."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """One call of a ClientApp, which is the same in the server's process and on a worker."""
 
-from __future__ import annotations
-
 import copy
 
 from flwr.app import ArrayRecord, Context, Error, Message, RecordDict

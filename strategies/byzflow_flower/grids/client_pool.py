@@ -4,8 +4,6 @@ Every worker has all ClientApps, and a node's context travels with each message.
 and a worker that dies loses no state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import threading

@@ -1,7 +1,5 @@
 """A training round whose replies a server loop pulls one by one, while an attack needs the honest ones first."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from time import monotonic
 from typing import Any

@@ -1,8 +1,6 @@
 """Attacks and faults of clients as Flower mods, such as `ClientApp(mods=[byzantine(sign_flip, f=3)])`.
 They act on training only and know only their own client. For attacks that need other clients, use `AttackedGrid`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from flwr.app import Context

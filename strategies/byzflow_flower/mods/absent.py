@@ -1,7 +1,5 @@
 """Replies that come late or never."""
 
-from __future__ import annotations
-
 import time
 
 from flwr.app import Context, Message

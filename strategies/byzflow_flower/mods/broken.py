@@ -1,7 +1,5 @@
 """Replies with the wrong form. Most of them end a run of plain Flower."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The reply of a client whose attack needs the model, such as `one_answer`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace

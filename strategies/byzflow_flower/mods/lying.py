@@ -1,7 +1,5 @@
 """Attacks whose replies are well formed, but hold false values."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -6,8 +6,6 @@
 `byzflow_attacks.poisoned_data` has functions for both.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from flwr.app import ConfigRecord, Context, Message, RecordDict

@@ -1,7 +1,5 @@
 """A `server_loss` that chosen clients compute, with the evaluate handler that they have."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress

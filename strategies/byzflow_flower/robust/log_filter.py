@@ -1,7 +1,5 @@
 """Additions to Flower's log: user mistakes as one line in place of a traceback, and the verdict at the end."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from logging import LogRecord, getLogger

@@ -1,7 +1,5 @@
 """Checks of the options of `Robust` besides the aggregator and f, so that mistakes show before the first round."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from logging import getLogger

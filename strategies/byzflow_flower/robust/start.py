@@ -1,7 +1,5 @@
 """A whole run of `Robust`: in Flower's loop or the wrapped strategy's own, and from a checkpoint if it has one."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import ExitStack, closing, nullcontext

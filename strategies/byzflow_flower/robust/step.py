@@ -1,7 +1,5 @@
 """One robust update from the replies of a round, with the share of each client."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence

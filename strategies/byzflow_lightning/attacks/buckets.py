@@ -1,7 +1,5 @@
 """Access to a rank's whole gradient after the backward pass has computed it, and before DDP reduces it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

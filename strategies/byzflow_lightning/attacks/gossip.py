@@ -1,7 +1,5 @@
 """`AttackedPeer` as a callback."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ Rank 0 computes it for all attackers. So they collude also if it draws random nu
 writes the checkpoints.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import reduce

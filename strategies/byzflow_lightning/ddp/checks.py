@@ -1,7 +1,5 @@
 """Checks of a Trainer's strategy and optimizers before training starts."""
 
-from __future__ import annotations
-
 from logging import getLogger
 from typing import Any
 

@@ -5,8 +5,6 @@ continues them in the next epoch. With FSDP, an evaluation takes the steps of th
 evaluates its own batches. Prediction is left alone.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Iterator
 from dataclasses import replace

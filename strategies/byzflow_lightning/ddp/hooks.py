@@ -1,7 +1,5 @@
 """Methods of a user's object, wrapped while a Trainer runs. Its pickles and copies hold nothing of that."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial, update_wrapper

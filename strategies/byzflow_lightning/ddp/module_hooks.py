@@ -1,7 +1,5 @@
 """Wrappers of a LightningModule's hooks, by which the ranks agree on metrics before callbacks read them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from byzflow_lightning import internals

@@ -1,7 +1,5 @@
 """Metrics and summaries of the robust reductions of a Trainer. `FaultLog` reports single faults."""
 
-from __future__ import annotations
-
 import math
 from logging import INFO, WARNING, getLogger
 from typing import Any

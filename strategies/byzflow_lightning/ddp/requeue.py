@@ -3,8 +3,6 @@
 Lightning's own handler saves at once. Then it may write half a step, and its messages may arrive amid those of a step.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import nullcontext
 from typing import Any

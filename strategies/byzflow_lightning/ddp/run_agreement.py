@@ -1,7 +1,5 @@
 """Agreement of the ranks of a Trainer on all that controls its run: metrics, learning rates and its end."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Lightning calls no hook of a callback there. But it unpickles the results of rank 0, and that delivers them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from secrets import token_hex
 from typing import Any

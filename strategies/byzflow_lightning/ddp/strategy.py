@@ -4,8 +4,6 @@ Callbacks, schedulers and checkpoints all decide by the trainer's metrics. The r
 rank makes the same decisions by itself.
 """
 
-from __future__ import annotations
-
 import sys
 from abc import ABC
 from collections.abc import Iterable, Sequence

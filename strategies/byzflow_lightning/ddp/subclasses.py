@@ -1,7 +1,5 @@
 """Subclasses of each Lightning package's strategy and launcher, and the conversion of existing objects to them."""
 
-from __future__ import annotations
-
 import sys
 from abc import ABC
 from importlib import import_module

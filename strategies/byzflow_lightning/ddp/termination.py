@@ -3,8 +3,6 @@
 Lightning's own handler communicates at once. Its message can arrive amid those of a step, and then all ranks wait.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from importlib import import_module

@@ -1,7 +1,5 @@
 """The arrays of a module that travel between a Flower server and its clients."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
 

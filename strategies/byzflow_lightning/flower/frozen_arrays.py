@@ -1,7 +1,5 @@
 """The frozen arrays that do not travel. Random ones are refused, since each message would train on other features."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Collection, Mapping, MutableMapping
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """Moments and step counts of optimizers as an ArrayRecord, which a client keeps between rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

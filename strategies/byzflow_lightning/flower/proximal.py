@@ -1,7 +1,5 @@
 """FedProx's term for a Flower client, unless its module has one. Li et al., https://arxiv.org/abs/1812.06127"""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack

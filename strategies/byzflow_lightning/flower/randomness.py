@@ -1,7 +1,5 @@
 """Keeps a public seed, which a program has set to build its model or split its data, out of what a site sends."""
 
-from __future__ import annotations
-
 from copy import copy
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 They must stay picklable while they run: a loader's workers get them with `collate_fn=self.collate` of a data module.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 import warnings

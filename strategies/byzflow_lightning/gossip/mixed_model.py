@@ -1,7 +1,5 @@
 """The last mixed model, which validations and best checkpoints get between two mixes, while training keeps its own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from logging import getLogger

@@ -1,7 +1,5 @@
 """The state of an optimizer that would undo a mix: NaN, or a copy of the weights."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from logging import getLogger
 from typing import Any

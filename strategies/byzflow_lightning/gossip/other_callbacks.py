@@ -1,7 +1,5 @@
 """Lightning's own callbacks that change the weights, or that keep other ones."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from logging import getLogger
 from typing import Any

@@ -1,7 +1,5 @@
 """EarlyStopping and ReduceLROnPlateau count each mixed model once, however often it is validated."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from functools import partial

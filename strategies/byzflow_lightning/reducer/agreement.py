@@ -1,7 +1,5 @@
 """Agreement of ranks on numbers, although up to f ranks may send anything and others nothing."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """Checks that reject unsupported models and optimizers before training starts."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable
 from typing import Any

@@ -3,8 +3,6 @@
 Importing FSDP takes two seconds. A model that it has wrapped exists only after that import, so nothing here does it.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

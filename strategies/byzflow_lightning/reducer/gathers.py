@@ -1,7 +1,5 @@
 """Gathers and sums of tensors over a group of ranks, each by the fastest path for its size and device."""
 
-from __future__ import annotations
-
 from functools import lru_cache, reduce
 from typing import Any
 

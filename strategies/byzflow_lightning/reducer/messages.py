@@ -1,7 +1,5 @@
 """Messages of any length between ranks. Decoding never runs code, and no rank can make the others allocate at will."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The DataLoaders from which a loop of the user's own trains. Those of Fabric and Accelerate start one within them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import cache, wraps
 from typing import Any

@@ -1,7 +1,5 @@
 """Notice of the collective operations that a user's program starts, as opposed to those of byzflow."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import wraps

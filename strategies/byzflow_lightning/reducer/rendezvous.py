@@ -1,7 +1,5 @@
 """Find out whether all ranks have reached a call, before a collective operation that would wait for a missing one."""
 
-from __future__ import annotations
-
 import inspect
 import signal
 import time

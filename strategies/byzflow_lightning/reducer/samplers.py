@@ -3,8 +3,6 @@
 Each rank describes its loaders by a few checksums, and all ranks compare these descriptions.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import random

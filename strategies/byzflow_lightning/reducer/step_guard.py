@@ -1,7 +1,5 @@
 """Keep optimizers from stepping when no rank has a usable gradient."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 from weakref import WeakSet

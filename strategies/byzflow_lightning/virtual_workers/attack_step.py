@@ -1,7 +1,5 @@
 """An attack against an aggregator, step by step, with the state that both keep."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace

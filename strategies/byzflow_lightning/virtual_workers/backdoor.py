@@ -1,7 +1,5 @@
 """The trigger of a backdoor in the batches of a LightningModule, and how often it works."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

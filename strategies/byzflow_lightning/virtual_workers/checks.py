@@ -1,7 +1,5 @@
 """Checks that reject unsupported settings of virtual workers before training starts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sized
 from typing import Any
 

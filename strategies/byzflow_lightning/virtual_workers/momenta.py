@@ -1,7 +1,5 @@
 """Momentum of each worker's gradient, parameter by parameter."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

@@ -1,7 +1,5 @@
 """The state of all ranks in one checkpoint. Lightning alone writes only that of rank 0."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The loss on the server's samples after a step with a gradient, by which an aggregator compares gradients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """The monitor of real ranks, for simulated workers: it has all their gradients, and exchanges nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any

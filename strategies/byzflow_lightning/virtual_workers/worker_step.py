@@ -1,7 +1,5 @@
 """One worker's gradients and logs, apart from the model's own, and a loss with prescribed gradients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """The records that `RankWatch` has exchanged. Those of a GPU are judged when they reach the host, without a wait."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from contextlib import suppress

@@ -4,8 +4,6 @@ Where data are shuffled, healthy ranks are alike: each has the largest gradient 
 it stands out more often than chance allows, and by more than unequal data explain.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator

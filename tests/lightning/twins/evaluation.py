@@ -1,7 +1,5 @@
 """Run by three ranks: metrics with the default aggregator, without attack and with a malicious or failing rank."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from functools import partial

@@ -3,8 +3,6 @@
 `python -m tests.lightning.ranks 3 tests.lightning.twins.harness FILE ddp|fsdp [PROGRAM ...]`
 """
 
-from __future__ import annotations
-
 import json
 import math
 from functools import cache

@@ -3,8 +3,6 @@
 A loop gets a list of no or one reducer, and its batches. It returns its models, and numbers that it has observed.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """LightningModules of the twin programs. All classify the points of `make_blobs`, and bring their own data."""
 
-from __future__ import annotations
-
 import copy
 
 import lightning.pytorch as pl

@@ -1,7 +1,5 @@
 """The catalogue of twin programs, by the features that Lightning's manual lists."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

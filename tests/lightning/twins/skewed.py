@@ -1,7 +1,5 @@
 """Run by three ranks: metrics and running statistics of skewed data, with plain DDP and with "auto"."""
 
-from __future__ import annotations
-
 import copy
 import json
 import logging

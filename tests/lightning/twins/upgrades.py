@@ -1,7 +1,5 @@
 """Run by three ranks: programs whose results differ between versions 0.1 and 0.2, with each option and without one."""
 
-from __future__ import annotations
-
 import copy
 import io
 import logging

@@ -6,8 +6,6 @@ The exit code is 1 if anything differs from expected.json; each difference names
 copies are opened. `--write` writes expected.json anew, which only the release that made the files may do.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -1,7 +1,5 @@
 """Choose between the usual mean and one that reacts to this round alone."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from byzflow.gram import Floats

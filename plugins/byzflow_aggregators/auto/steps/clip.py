@@ -1,7 +1,5 @@
 """Clip each array."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ evidence of a round is how far the agreement lies below both chance and the (f +
 average of that. `byzflow benchmark` measures the thresholds.
 """
 
-from __future__ import annotations
-
 import zlib
 from enum import IntEnum
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The drift is a fading sum of the earlier results. Honest clients want less of it
 steady attacker becomes the drift, and keeps asking for more. One that knows the test evades it.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from byzflow.gram import Floats, Indices

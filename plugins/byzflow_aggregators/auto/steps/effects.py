@@ -1,7 +1,5 @@
 """Measure each update's effect on the validation loss, and add it to its client's harm score."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, NamedTuple
 

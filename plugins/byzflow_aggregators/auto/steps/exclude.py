@@ -1,7 +1,5 @@
 """Exclude the clients that keep raising the loss, or oppose the others without lowering it."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Alone, such an array looks like a frozen one that an attacker rewrites. The diff
 owners.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections import defaultdict

@@ -3,8 +3,6 @@
 An honest group with its own classes opposes the others too, so a direction alone never raises f.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Leave out a group that deviates in one direction and does not help, as under Min-Max, ALIE or PoisonedFL."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The method's notation, which the steps of servers and peers share: top, cap, and a clipped sample of the updates."""
 
-from __future__ import annotations
-
 import zlib
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Without validation data: damp the outliers. That limits attackers which the step `directions` does not flag."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

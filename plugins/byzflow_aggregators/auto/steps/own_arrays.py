@@ -5,8 +5,6 @@ along, and one more for each later round in which it turned to further arrays of
 therefore claims its arrays anew, and a known sender cannot turn to those of others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import deepcopy
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The step for sampled rounds, in which the faulty clients may have the majority."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

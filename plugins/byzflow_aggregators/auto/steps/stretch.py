@@ -1,7 +1,5 @@
 """Stretch the step, which restores the length that clipping and missing replies have removed."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from byzflow.gram import Floats

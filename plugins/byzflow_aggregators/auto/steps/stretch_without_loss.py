@@ -1,7 +1,5 @@
 """Stretch without a loss: lengthen the step while the clients keep moving in the direction of the last result."""
 
-from __future__ import annotations
-
 from statistics import median
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The updates of a server's round with their votes, from which any factors k give the weights of the mean M(k)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any

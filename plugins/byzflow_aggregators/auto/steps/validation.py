@@ -1,7 +1,5 @@
 """The validation losses of one round, for the means that the steps from `effects` to `restore` try."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """Whether enough nodes are connected for the aggregator: the wait before a round, and the checks of the first one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from logging import getLogger

@@ -1,7 +1,5 @@
 """The aggregator of each round, and a check that enough clients take part before anything is sent."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 A client cannot choose its node id. In a deployment it belongs to the key that `flwr supernode register` got.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

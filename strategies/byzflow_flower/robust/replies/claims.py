@@ -4,8 +4,6 @@ A strategy may compute with any of them: FedNova divides by a number of steps, a
 value is one that f malicious clients cannot choose. A value is withheld if there is no such one.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -7,8 +7,6 @@ Only the option `differences` names such arrays. Without it, replies are weights
 nearer to zero than to the sent model.
 """
 
-from __future__ import annotations
-
 import glob
 from collections.abc import Sequence
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """What the monitor and the audit see of the replies. Only the reports read the ids that clients give themselves."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict

@@ -6,8 +6,6 @@ for no change. An aggregator that judges whole models by the server's loss runs 
 The heads or prototypes of single clients show only beside each other, so they are aggregated first, together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from random import SystemRandom

@@ -1,7 +1,5 @@
 """The server's model through a round: as it is sent, as the loss and the strategy get it, and as it is sent next."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Arrays are compared with those that were sent. Of the metrics, only the number of examples is checked.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """The replies that the wrapped strategy gets in a round, and the call of its step with them."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Hashable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The strategy inside `Robust`: its kind, the form of its replies, and the calls of its steps."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace

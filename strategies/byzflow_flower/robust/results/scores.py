@@ -1,7 +1,5 @@
 """The metrics that `Robust` reports: each name has Flower's weighted mean, and "robust-NAME" the trimmed estimate."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Checkpoints of a Flower run, from which `Robust` resumes when the server app is started again."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from logging import getLogger

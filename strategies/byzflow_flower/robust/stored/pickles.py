@@ -3,8 +3,6 @@
 A stored run holds no grid, and resumes from its checkpoint.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The settings that made a Flower run's model. A finished run gives that model to no others."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from pathlib import Path

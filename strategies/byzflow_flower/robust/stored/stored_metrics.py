@@ -1,7 +1,5 @@
 """The metrics and audits of a run's rounds. A checkpoint holds the latest ones, and a file beside it the others."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The attributes of a wrapped strategy that change during a run, as plain data for a checkpoint."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import pickle

@@ -1,7 +1,5 @@
 """Pull replies on other threads, because a grid's `pull_messages` blocks while a reply's arrays are still arriving."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

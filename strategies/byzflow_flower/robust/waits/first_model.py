@@ -1,7 +1,5 @@
 """The initial model of an app of the older API that sets no `initial_parameters`. Flower takes one client's."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable

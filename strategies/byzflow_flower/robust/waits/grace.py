@@ -1,7 +1,5 @@
 """`Robust(grace=SECONDS)`: a step ends that long after enough nodes have answered, and a later reply is dropped."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Iterable

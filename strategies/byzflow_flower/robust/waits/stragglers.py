@@ -3,8 +3,6 @@
 The app keeps its own grid, and its loop sends the messages. During a step, this only watches what the grid pulls.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """The timeouts that each node has missed in a row, which make it hung."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from numbers import Integral

@@ -4,8 +4,6 @@ Flower fixes the size of a sample first, and waits for nodes afterwards. Without
 its clients would sample the minimum of two.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from logging import getLogger

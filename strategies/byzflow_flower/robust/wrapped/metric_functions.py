@@ -1,7 +1,5 @@
 """The calls of the app's code that reports metrics. It gets the clients' values as they came."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial

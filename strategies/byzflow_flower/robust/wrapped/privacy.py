@@ -6,8 +6,6 @@ from the system's generator, because Flower would take NumPy's, which is not cry
 may seed.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import os

@@ -1,7 +1,5 @@
 """The arguments of a call of a strategy's `start`, also where its own `start` takes them as `*args` or `**kwargs`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar

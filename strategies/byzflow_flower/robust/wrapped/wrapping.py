@@ -5,8 +5,6 @@ robust result takes the place of the average there. A user's subclass sees the s
 with the dtypes and buffers that are sent out next.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial

@@ -3,8 +3,6 @@
 DistributedDataParallel expects a gradient for each parameter, and the other ranks wait for them.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR

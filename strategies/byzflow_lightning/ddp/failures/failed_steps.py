@@ -1,7 +1,5 @@
 """Handling of a batch, step or backward pass that fails on this rank, so that it continues with the others."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from logging import getLogger
 from secrets import randbits

@@ -8,8 +8,6 @@ Each claim takes a message. So after the first few operations, ranks claim only 
 pass ended, or beyond the longest. An error at another place ends the run, since the others most likely wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any

@@ -1,7 +1,5 @@
 """The CombinedLoader through which a loop of the Trainer fetches its batches. It holds the user's own loaders."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from typing import Any

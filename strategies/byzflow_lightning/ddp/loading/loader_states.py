@@ -1,7 +1,5 @@
 """Loaders that have loaded a state. They differ in when they apply it, and in how often."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from copy import deepcopy
 from typing import Any

@@ -4,8 +4,6 @@ torch raises that error from a signal handler, so at any line of the rank, even 
 And torchrun and schedulers send SIGTERM to all processes of a job: the rank must outlive its workers to save its step.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import re
 import signal

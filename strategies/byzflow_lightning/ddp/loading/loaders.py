@@ -1,7 +1,5 @@
 """Reads batches from the user's loaders, and keeps the ranks in step when the data of one rank fail or end."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Continues the data of a rank that has more batches than an epoch, so that their tail is trained on too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from logging import getLogger

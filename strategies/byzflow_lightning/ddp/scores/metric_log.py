@@ -1,7 +1,5 @@
 """What the log and the verdict say of the ranks' metrics. Nothing here changes a value."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from logging import getLogger

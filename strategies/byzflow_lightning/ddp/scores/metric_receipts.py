@@ -1,7 +1,5 @@
 """Values that only other ranks have logged. This rank's loggers and callbacks get them as if it had logged them too."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import partial
 from typing import Any

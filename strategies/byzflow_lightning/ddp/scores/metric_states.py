@@ -4,8 +4,6 @@
 and, in `fit`, states with NaN or Inf. Each rank also estimates the result from its own state alone, for "robust/NAME".
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import warnings

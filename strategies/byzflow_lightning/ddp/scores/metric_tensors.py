@@ -1,7 +1,5 @@
 """The state of a metric of torchmetrics: how it is sent, checked and merged."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import zip_longest
 from typing import Any

@@ -4,8 +4,6 @@ Lightning reduces a metric over the ranks when it is logged or first read. A ran
 and would miss that collective operation. So metrics do not communicate; the ranks agree on all of them at once.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The logged names by which a Trainer's callbacks and schedulers steer its run."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from logging import getLogger

@@ -1,7 +1,5 @@
 """The refusal to trim a value that the module has pooled itself, as by `self.all_gather`. A fault is in each copy."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection

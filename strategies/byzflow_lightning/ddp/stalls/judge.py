@@ -6,8 +6,6 @@ WATCHING ──► FAILING ──► CONCLUDED ──► EXITING
     └──────────────────────► LEAVING
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sys

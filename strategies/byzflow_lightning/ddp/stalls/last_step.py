@@ -1,7 +1,5 @@
 """Remembers the state after the last whole step. Any one rank can save it, wherever its training thread is."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress

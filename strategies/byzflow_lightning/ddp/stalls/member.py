@@ -1,7 +1,5 @@
 """The part of each rank in the watch: it posts its place in each beat, and answers the requests of the judge."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from threading import Event, Thread

@@ -1,7 +1,5 @@
 """The processes of the ranks on this machine. Without Linux's /proc, none is found, and the launcher must end them."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What the judge tells the user: in the log, the fault file, the file of stacks and the verdict."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from logging import getLogger

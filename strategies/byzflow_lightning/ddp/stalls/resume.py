@@ -4,8 +4,6 @@ Lightning guesses that point from its counters. It then skips a due validation, 
 the step of a plateau scheduler.
 """
 
-from __future__ import annotations
-
 import random
 import zlib
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Such a hook may export a model or communicate, so it runs only when a file is wr
 its module or callback, which has the attributes of that earlier time.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack, suppress
 from copy import copy, deepcopy
 from functools import partial

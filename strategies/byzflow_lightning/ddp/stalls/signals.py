@@ -1,7 +1,5 @@
 """Learns of SIGTERM while the training thread waits in compiled code, where Python runs no signal handler."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Times the parts of each step on this rank, and finds the ranks that are slower than the others."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Mapping

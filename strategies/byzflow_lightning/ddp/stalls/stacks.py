@@ -1,7 +1,5 @@
 """Where the ranks are, and which of them the others wait for."""
 
-from __future__ import annotations
-
 import sys
 import sysconfig
 from collections import Counter, defaultdict

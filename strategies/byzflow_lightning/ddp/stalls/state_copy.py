@@ -1,7 +1,5 @@
 """A copy of a nested state, which the training thread renews after each step, and which another thread can read."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import nullcontext

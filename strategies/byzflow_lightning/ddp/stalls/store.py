@@ -1,7 +1,5 @@
 """The messages by which the ranks watch each other, and their way through torch's store."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Connects the watch for hung, dead and slow ranks to one `fit` of a Trainer. It adds no collective call to a step."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import signal

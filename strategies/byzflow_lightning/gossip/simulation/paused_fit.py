@@ -4,8 +4,6 @@ The fit runs in a thread, which never runs at the same time as its caller. It pa
 whether they are done: between two batches, or between two epochs. So every hook runs when it would without pauses.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import sys

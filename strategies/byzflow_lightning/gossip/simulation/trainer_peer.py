@@ -1,7 +1,5 @@
 """A peer whose LightningModule is trained by a Trainer of its own."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy

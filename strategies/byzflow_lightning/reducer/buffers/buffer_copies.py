@@ -1,7 +1,5 @@
 """Copies of a model's buffers on the host, where the ranks agree on them."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

@@ -1,7 +1,5 @@
 """Running statistics or small buffers of one dtype as one vector, so that a step makes no call for each of them."""
 
-from __future__ import annotations
-
 import hashlib
 from itertools import compress
 from operator import attrgetter, is_

@@ -4,8 +4,6 @@ All ranks get all values of a small vector. Of a large one, each owner gets one 
 the gradients. So a rank sends about twice the vector, for any number of ranks.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

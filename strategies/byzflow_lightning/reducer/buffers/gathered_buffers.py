@@ -1,7 +1,5 @@
 """All ranks' values of the buffers that are agreed one by one, although some ranks may have other shapes."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Notice of new modules in a model, and of a module's first buffer, without a call of Python for each layer."""
 
-from __future__ import annotations
-
 from itertools import chain
 from operator import methodcaller
 

@@ -1,7 +1,5 @@
 """Comparisons of the ranks' buffers, which may hold NaN or Inf on purpose, as a mask does."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -5,8 +5,6 @@ does this, unless they are outliers. A rare sample makes an outlier too, but ove
 fault stays on at most f. So an outlier counts once other ranks have had such ones.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ looks faulty. But over time it reaches all ranks, whereas a fault stays on at mo
 since the columns of a table differ in scale.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

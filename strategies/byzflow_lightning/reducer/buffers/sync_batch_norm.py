@@ -11,8 +11,6 @@ depends on the batch size, on whether the ranks are exchangeable, and on how oft
 Each call chooses anew, since batches differ between steps, ranks and layers.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from logging import getLogger

@@ -1,7 +1,5 @@
 """The aggregator's state in a checkpoint."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial

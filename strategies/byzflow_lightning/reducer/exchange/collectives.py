@@ -8,8 +8,6 @@ There are two ways. In both, every rank gets the aggregate.
 - `gather`: every rank gets all n gradients and runs the aggregator on them. A rank sends n - 1 gradients and holds n.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import accumulate, pairwise

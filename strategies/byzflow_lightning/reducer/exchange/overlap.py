@@ -4,8 +4,6 @@ Each bucket is sent as soon as DDP has filled it, and the aggregator runs after 
 aggregate in the gradients, as with plain DDP. DDP's own buckets are sent, so only received gradients take extra memory.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Which parameter each coordinate of a flat gradient belongs to, so that its sketch does not depend on the shards."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import accumulate

@@ -4,8 +4,6 @@ It holds no coordinates. So, unlike other states, it works during the backward p
 another number of ranks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A model that DistributedDataParallel replicates, with a robust reduction instead of the mean."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Both checks compare two measurements of one norm from different devices. So they find accidents, and only large errors.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Sequence
 from typing import Any

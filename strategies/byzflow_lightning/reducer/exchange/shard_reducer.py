@@ -5,8 +5,6 @@ bytes. Then each rank aggregates its shard of all gradients. The weights are com
 memory, and a rank that is wrong in one module has no weight there.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from functools import partial

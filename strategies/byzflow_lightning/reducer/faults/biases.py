@@ -1,7 +1,5 @@
 """Tells since when a rank has had a bias and in which arrays, and when the test for a bias stands down."""
 
-from __future__ import annotations
-
 from logging import getLogger
 from weakref import WeakKeyDictionary
 

@@ -4,8 +4,6 @@ A diverging model gives NaN on one rank first, and on the others some steps late
 steps in which most ranks fail, so only the counts of all steps show that the ranks are alike.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The verdict's evidence in a `state_dict`, so that a resumed training has the verdict of all its steps."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Reports whom an aggregator excludes and, from a `SenderHistory`, whom it clips and who differs."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from itertools import chain

@@ -1,7 +1,5 @@
 """Reports of faulty ranks: one line in the log, and the same in a file for `byzflow audit`."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections import Counter

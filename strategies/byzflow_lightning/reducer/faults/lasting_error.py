@@ -1,7 +1,5 @@
 """Errors that no rank can skip: of the process group, or after which a device runs nothing until its process ends."""
 
-from __future__ import annotations
-
 import dis
 import re
 from types import CodeType

@@ -3,8 +3,6 @@
 Where data are shuffled, healthy ranks are alike, and their differences in one step say nothing about the next step.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from functools import cache

@@ -1,7 +1,5 @@
 """Names faulty ranks by the rejections, weights, distances and gradients of a robust reduction."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The number of optimizer steps of a loop that does not show its optimizers."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet

@@ -1,7 +1,5 @@
 """Copies from a device to the host that start now and are read later."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -3,8 +3,6 @@
 A message through gloo wakes two more threads on each rank, and takes several times the CPU time.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import select

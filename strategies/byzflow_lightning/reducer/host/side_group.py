@@ -4,8 +4,6 @@ Through the GPU, each such message would make the host wait. So the ranks open a
 message. If any rank cannot, all send through their devices.
 """
 
-from __future__ import annotations
-
 import secrets
 from datetime import timedelta
 from logging import getLogger

@@ -4,8 +4,6 @@ The modules get a wrapper of `forward` only while that step runs. A hook would m
 switch off the fast path of a frozen TransformerEncoderLayer, which rounds differently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
 from operator import getitem

@@ -3,8 +3,6 @@
 Comparing only the final gradients could not tell this: a network amplifies rounding errors without any bound.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Any, NamedTuple
 

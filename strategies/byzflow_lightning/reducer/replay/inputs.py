@@ -3,8 +3,6 @@
 A rank never takes a class or a function from another rank. For those, it uses what its own call had in the same place.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator

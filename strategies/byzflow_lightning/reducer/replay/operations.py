@@ -4,8 +4,6 @@ Only continuous operations are summarized. After ReLU's backward pass, pooling o
 change a whole value, so there a difference would prove nothing.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

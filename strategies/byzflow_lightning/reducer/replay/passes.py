@@ -1,7 +1,5 @@
 """Run the received calls on this rank, forward and backward."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack

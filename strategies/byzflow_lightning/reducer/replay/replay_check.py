@@ -4,8 +4,6 @@ Each decision about a collective operation rests on counters and messages that a
 only between two exchanges, where it cannot communicate. So no error on one rank leaves the others waiting.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The replay of a sharded model: all ranks multiply the same seeded matrices, in the shapes of its weights."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Let a module run so that the training sees nothing of it. `operations` undoes the writes into tensors."""
 
-from __future__ import annotations
-
 import random
 import sys
 from argparse import Namespace

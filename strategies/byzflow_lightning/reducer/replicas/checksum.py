@@ -4,8 +4,6 @@ The bytes are read as rows of 64-bit integers, and each column is summed modulo 
 checksum, and so does any other change, unless it cancels in all columns. It is no protection from a malicious rank.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Copy the majority's values to the replicas that differ. No single rank is believed, not even the source."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ Comparisons are counted in backward passes, and made at their end. All ranks get
 may skip the step of its optimizer. The gradients are equal by then, so a healed rank makes the same step as the others.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections.abc import Callable, Collection

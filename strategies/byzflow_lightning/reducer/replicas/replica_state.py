@@ -1,7 +1,5 @@
 """All that is equal on healthy replicas of a model: its weights, and the state and settings of its optimizers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """Find the replicas that differ from the majority, and in which values, by cryptographic digests."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Collection
