@@ -4,8 +4,8 @@
 for each client. `fork_global_rngs` keeps a user's function from changing the random state.
 `find_principal_component` returns the direction of most variance, and `filter_by_variance` takes weight from the rows
 that are far out in it. `run_weiszfeld` finds a geometric median, from `compute_weiszfeld_start`. A `ScreenedMixing`
-gets `ArrayPasses`, and returns a `ClippedSum`. The others let an attack evaluate an aggregator on many candidates, from
-one Gram matrix.
+gets `ArrayPasses`, and returns a `ClippedSum`. `get_sum_order` is lower while an older ledger is checked. The others
+let an attack evaluate an aggregator on many candidates, from one Gram matrix.
 """
 
 from byzflow.aggregation.arrays.coordinate_sample import choose_sample
@@ -16,6 +16,7 @@ from byzflow.engine.array_passes import ArrayNorms, ArrayPasses, ClippedSum
 from byzflow.engine.declared_state import get_declared_state
 from byzflow.engine.execute import collect_extra_vectors
 from byzflow.engine.extras import PerRow, check_stage_extras, select_extras
+from byzflow.engine.kernels import get_sum_order
 from byzflow.engine.passes import compute_inner_products, materialize_rows, reduce_columns
 from byzflow.engine.screening import Neighbourhood, ScreenedMixing
 from byzflow.engine.spectrum import filter_by_variance, find_principal_component
@@ -43,6 +44,7 @@ __all__ = [
     "find_principal_component",
     "fork_global_rngs",
     "get_declared_state",
+    "get_sum_order",
     "materialize_rows",
     "parse_aggregator",
     "reduce_columns",

@@ -45,7 +45,8 @@ SUM_ORDER = 6
 From 2 on, mixings are sums of differences, and summed ranks have no order. From 3 on, n x n work has one thread.
 From 4 on, the arrays of a row are summed in one call, also those of 16 bits, and some n x n work is compiled.
 From 5 on, Triton has another kernel for the Gram matrix of a few rows.
-From 6 on, a GPU clips and sums several arrays in one tile. It keeps no earlier order for that."""
+From 6 on, a GPU clips and sums several arrays in one tile. It keeps no earlier order for that.
+From 6 on, the large sites may also decide alone how the norms grow with the declared sizes."""
 MIN_SPARSE_PRODUCTS = 1 << 22  # products of a mixing below which a search for equal weights does not pay
 
 

@@ -12,6 +12,7 @@ from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError, SpecError
 from byzflow.gram import Floats, Gram
 from byzflow.operators import ClampedMixing, ClampedSum, Operator, faults, param
+from byzflow.passes import get_sum_order
 from byzflow_aggregators.bounded_mean import MAX_NORM_RATIO, TINY, compute_usual_norm, limit_groups, measure_products
 from byzflow_aggregators.claims import cap_at_twice_median, check_heaviest_weights
 
@@ -235,7 +236,7 @@ def estimate_work(sizes: Floats, squares: Floats) -> Floats:
         return np.ones(len(sizes))
     log_norms = np.log(squares) / 2
     slopes = (log_norms[is_telling] - np.median(log_norms[is_usable])) / log_ratios[is_telling]
-    large_slopes = slopes[log_ratios[is_telling] > 0].tolist()
+    large_slopes = slopes[log_ratios[is_telling] > 0].tolist() if get_sum_order() >= 6 else []  # for older ledgers
     exponent = np.clip(max(median_low(slopes.tolist()), median_low(large_slopes or [0.0])), 0, 1)
     work: Floats = np.exp(exponent * np.maximum(log_ratios, 0))
     return work

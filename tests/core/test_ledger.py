@@ -12,6 +12,7 @@ import torch
 from click.testing import CliRunner
 
 import byzflow
+from byzflow.aggregation.participation import aggregate_round
 from byzflow.cli.ledger import command
 from byzflow.engine import kernels
 from byzflow.errors import ByzflowError
@@ -159,6 +160,21 @@ def test_entries_of_earlier_kernels_hold_with_the_last_bit(tmp_path: Path) -> No
         ledger.record(0, SPECS[1], rows, before)
     assert check(tmp_path / "a.jsonl", tmp_path / "inputs")
     edit_ledger_entry(tmp_path / "a.jsonl", 0, lambda entry: entry.pop("order"))  # earlier entries have none
+    assert not check(tmp_path / "a.jsonl", tmp_path / "inputs")
+
+
+@pytest.mark.parametrize(("spec", "released"), [("clamped_mean(f=2)", 1.789474), ("adaptive_mean(f=2)", 1.394737)])
+def test_entries_that_clipped_the_large_sites_hold(spec: str, released: float, tmp_path: Path) -> None:
+    """Up to 0.17, which gave these values, the small sites decided how the norms grow with the sizes."""
+    options: dict[str, Any] = {"f": 2, "neutral": "zero", "sizes": [500, 400, 50, 50, 50, 30, 30, 30]}
+    rows = {str(site): torch.full((8,), max(size, 50) / 50) for site, size in enumerate(options["sizes"])}
+    with kernels.use_sum_order(5):
+        before = aggregate_round(byzflow.parse(spec), [*rows.values()], 0, **options).value
+    assert before.numpy() == pytest.approx(released)
+    with Ledger(tmp_path / "a.jsonl", "a", tmp_path / "inputs") as ledger:
+        ledger.record(0, spec, rows, before, **options)
+    assert check(tmp_path / "a.jsonl", tmp_path / "inputs")
+    edit_ledger_entry(tmp_path / "a.jsonl", 0, lambda entry: entry.update(order=5))
     assert not check(tmp_path / "a.jsonl", tmp_path / "inputs")
 
 
