@@ -12,7 +12,7 @@ from byzflow.common.text.terminal import quote_argument
 from byzflow.verdicts.costs import LARGE_SITES, MIN_LARGE_RATIO
 from byzflow.verdicts.hosts import PEER, SERVER
 from byzflow.verdicts.recovery import format_exclusion
-from byzflow.verdicts.rounds import MAX_LOW_SHARE, NODE, Round
+from byzflow.verdicts.rounds import MAX_LOW_SHARE, NODE, Round, name_node
 
 MAX_NORM_PER_SIZE = 3.5  # with momentum, a norm grows faster than the number of steps
 MAX_LISTED_SIZES = 100
@@ -88,7 +88,8 @@ def advise_on_trust(sites: Mapping[str, ClippedSite], rounds: Sequence[Round]) -
     host = next(round.basis.get("host") for round in reversed(rounds) if round.norms)
     norms = {_format_id(name, last): f"{site.norm:.3g}" for name, site in sites.items()}
     trust = f"trusted_nodes={{{', '.join(f'{node}: {norm}' for node, norm in norms.items())}}}"
-    table = f"federation.trusted_nodes={{{','.join(f'{node}={norm}' for node, norm in norms.items())}}}"
+    pairs = (f"{_format_key(name, last)}={site.norm:.3g}" for name, site in sites.items())
+    table = f"federation.trusted_nodes={{{','.join(pairs)}}}"
     if last.server == NODE:
         trust = f"--set {quote_argument(table)}"
     elif host == PEER.name:
@@ -107,6 +108,15 @@ def advise_on_trust(sites: Mapping[str, ClippedSite], rounds: Sequence[Round]) -
         f"Such a site has either new data or a fault, so check its data and code. If they are fine, pass {trust}: that "
         f"is {ratios} times the others' norm, the site has chosen it, and trust admits a backdoor. If not, {exclusion}"
     )
+
+
+def _format_key(name: str, round: Round) -> str:
+    """Return a node's key in a config file. A simulation refuses the id of a site that its data name."""
+    node = round.get_node_id(name)
+    is_shortened = name.endswith("+...")
+    if round.server == NODE or name == name_node(node) or is_shortened:
+        return node
+    return repr(f"site {name}" if name.isdecimal() else name)
 
 
 def _format_id(name: str, round: Round) -> str:

@@ -2,6 +2,8 @@
 
 import ast
 import re
+import shlex
+import tomllib
 from dataclasses import replace
 
 import numpy as np
@@ -110,7 +112,7 @@ CLIPPED = Round(
             ["trusted_nodes={3: 0.8}:", "exclude_nodes=[7, 3]"],
         ),
         ({"server": NODE}, ["federation.trusted_nodes={3=0.8}", "federation.exclude_nodes=[3]"]),
-        ({}, ["trusted_nodes={3: 0.8}", "federation.trusted_nodes={3=0.8}"]),
+        ({}, ["trusted_nodes={3: 0.8}", "federation.trusted_nodes={'Leeds'=0.8}"]),
         ({"basis": {"host": "GossipPeer"}}, ["trusted_nodes={3: 0.8} at all peers"]),
     ],
 )
@@ -129,3 +131,13 @@ def test_sizes_replace_trust_if_they_explain_the_norm(ratio, size, is_declared, 
     (line,) = list_new_clipped([replace(CLIPPED, server=FLOWER, **fields)], set())
     assert ("sizes={1: 10, 2: 10, 3: 40}" in line) == is_explained
     assert ("trusted_nodes" in line) != is_explained
+
+
+@pytest.mark.parametrize(
+    ("name", "key"), [("St Mary's", "St Mary's"), ("a+b", "a+b"), ("7", "site 7"), ("node 3", "3"), ("a+b+c+...", "3")]
+)
+def test_the_line_for_a_config_file_has_the_name_of_the_site(name, key):
+    weights = {"node 1": 1, "node 2": 1, name: 0.1}
+    (line,) = list_new_clipped([Round(3, [*weights], weights, node_ids={name: "3"}, norms={name: [0.8, 14, 1]})], set())
+    (setting,) = shlex.split(re.search(r"--set (.*)\): ", line)[1])
+    assert tomllib.loads(setting) == {"federation": {"trusted_nodes": {key: 0.8}}}
