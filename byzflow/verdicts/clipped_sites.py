@@ -104,8 +104,11 @@ def advise_on_trust(sites: Mapping[str, ClippedSite], rounds: Sequence[Round]) -
     elif host == SERVER.name:
         exclusion = f"call {' and '.join(f'updates.pop({node})' for node in norms)} before aggregate"
     ratios = " and ".join(f"{site.ratio:,g}" for site in sites.values())
+    subject = "Such a site"
+    if (host or last.server) and not (last.examples or last.sizes):  # only a simulation knows them by itself
+        subject = "If such a site has many more examples, declare the sizes. Otherwise it"
     return (
-        f"Such a site has either new data or a fault, so check its data and code. If they are fine, pass {trust}: that "
+        f"{subject} has either new data or a fault, so check its data and code. If they are fine, pass {trust}: that "
         f"is {ratios} times the others' norm, the site has chosen it, and trust admits a backdoor. If not, {exclusion}"
     )
 

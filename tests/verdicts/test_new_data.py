@@ -141,3 +141,10 @@ def test_the_line_for_a_config_file_has_the_name_of_the_site(name, key):
     (line,) = list_new_clipped([Round(3, [*weights], weights, node_ids={name: "3"}, norms={name: [0.8, 14, 1]})], set())
     (setting,) = shlex.split(re.search(r"--set (.*)\): ", line)[1])
     assert tomllib.loads(setting) == {"federation": {"trusted_nodes": {key: 0.8}}}
+
+
+@pytest.mark.parametrize("sizes", [None, dict.fromkeys(SITES, 50)])
+def test_a_server_that_knows_no_sizes_asks_for_them(sizes, caplog):
+    run_rounds(byzflow.RobustServer(sizes=sizes), send_new_data, rounds=3)
+    (line,) = [message for message in caplog.messages if "trusted_nodes" in message]
+    assert ("declare the sizes" in line) == (sizes is None)
