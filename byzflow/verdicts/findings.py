@@ -72,7 +72,7 @@ def judge_participants(
         if gravest in UNDECIDED and PAUSED in texts.get(UNUSUAL, ""):
             causes.append(PAUSE)
         elif name in clipped:
-            caveat = advise_on_trust(clipped if len(clipped) <= costs.MAX_SITES else {name: clipped[name]}, rounds)
+            caveat = advise_on_trust({name: clipped[name]}, rounds)
             assessment = join_texts(". ", assessment, caveat)
         elif may_be_large_site:
             causes.append(SIZE)

@@ -12,6 +12,7 @@ import pytest
 import byzflow
 from byzflow.verdicts.clipped_sites import list_new_clipped
 from byzflow.verdicts.rounds import FLOWER, NODE, Round
+from byzflow.verdicts.verdict import judge_rounds
 
 SITES = ["Graz", "Kiel", "Lyon", "Oslo", "Riga", "Turku", "Zug"]
 SIZE = 5000  # more than the monitor's sample
@@ -148,3 +149,17 @@ def test_a_server_that_knows_no_sizes_asks_for_them(sizes, caplog):
     run_rounds(byzflow.RobustServer(sizes=sizes), send_new_data, rounds=3)
     (line,) = [message for message in caplog.messages if "trusted_nodes" in message]
     assert ("declare the sizes" in line) == (sizes is None)
+
+
+def test_each_line_of_a_verdict_has_the_whole_settings_of_its_own_site():
+    ids = [10**19 + number for number in range(7)]
+    weights = {f"node {node}": 0.2 if node in ids[:3] else 1 for node in ids}
+    fact = "its updates are 5.5 times the usual size, as with new data, or labels that were wrong from its first round"
+    unusual = dict.fromkeys([*weights][:3], fact)
+    norms = dict.fromkeys(unusual, (0.0123, 5.47, 1))
+    fields = {"unusual": unusual, "norms": norms, "server": FLOWER, "examples": dict.fromkeys(weights, 10)}
+    rounds = [Round(number, [*weights], weights, basis={"host": "Robust"}, **fields) for number in range(1, 6)]
+    lines = [line for line in judge_rounds(rounds).lines() if "trusted_nodes" in line]
+    for node, line in zip(ids[:3], lines, strict=True):
+        assert read_trust(line) == [{node: 0.0123}]
+        assert line.endswith(f"exclude_nodes=[{node}].")
