@@ -79,7 +79,9 @@ def _advise_on_sizes(rounds: Sequence[Round]) -> str:
     examples = {_format_id(name, round): count for round in rounds for name, count in round.examples.items()}
     if not 0 < len(examples) <= MAX_LISTED_SIZES:
         return f"{text} declare them as sizes, or as nodes.sizes in a config file."
-    return f"{text} pass sizes={{{', '.join(f'{node}: {count:.12g}' for node, count in examples.items())}}}."
+    text += f" pass sizes={{{', '.join(f'{node}: {count:.12g}' for node, count in examples.items())}}}."
+    is_sampled = len(examples) > len(rounds[-1].examples)
+    return f"{text} Add each site that has not replied yet." if is_sampled else text
 
 
 def advise_on_trust(sites: Mapping[str, ClippedSite], rounds: Sequence[Round]) -> str:

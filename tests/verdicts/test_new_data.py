@@ -163,3 +163,11 @@ def test_each_line_of_a_verdict_has_the_whole_settings_of_its_own_site():
     for node, line in zip(ids[:3], lines, strict=True):
         assert read_trust(line) == [{node: 0.0123}]
         assert line.endswith(f"exclude_nodes=[{node}].")
+
+
+@pytest.mark.parametrize("earlier", ["node 1", "node 4"])
+def test_the_sizes_of_sampled_rounds_may_lack_sites(earlier):
+    examples = dict(zip(NAMES, [10, 10, 40], strict=True))
+    last = replace(CLIPPED, server=FLOWER, examples=examples, norms={"Leeds": [0.8, 4, 4]})
+    (line,) = list_new_clipped([Round(2, [earlier], server=FLOWER, examples={earlier: 10}), last], set())
+    assert ("has not replied yet" in line) == (earlier not in NAMES)
