@@ -12,6 +12,7 @@ from byzflow.actors.child_process import ChildProcess, reap_child, start_child
 from byzflow.actors.peer_process import PeerLimits
 from byzflow.actors.remote import LinkBackend, LinkWorker, serve_link
 from byzflow.actors.tcp import UCX_PURPOSE, TcpBackend
+from byzflow.common.system import fork_loader_workers
 from byzflow.transport.address import is_loopback
 from byzflow.transport.handshake import WIRE_VERSION
 from byzflow.transport.link import REFUSED, Frame, Link, MemoryLink
@@ -41,6 +42,7 @@ __all__ = [
     "TcpBackend",
     "decode_frame",
     "encode_frame",
+    "fork_loader_workers",
     "is_loopback",
     "pickle_frame",
     "read_header",

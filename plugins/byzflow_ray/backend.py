@@ -13,11 +13,11 @@ from byzflow.actors.backend_api import (
     LinkBackend,
     LinkWorker,
     MemoryLink,
+    fork_loader_workers,
     pickle_frame,
     serve_link,
     unpickle_frame,
 )
-from byzflow.common.system import fork_loader_workers
 from byzflow.errors import ActorError, LinkClosed
 from byzflow_ray.cluster import join_cluster
 from byzflow_ray.tasks import MIN_AMOUNT, RayTasks, check_resources, get_resource_amounts

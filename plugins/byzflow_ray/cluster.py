@@ -6,7 +6,6 @@ import socket
 import warnings
 from urllib.parse import urlsplit
 
-from byzflow.common.files.lookup import path_exists
 from byzflow.errors import ActorError, format_error
 from byzflow_ray import internals
 
@@ -52,8 +51,10 @@ def join_cluster(address: str | None = None) -> bool:
 
 def _is_cluster_of_another_user() -> bool:
     """Return whether another user started the cluster that Ray finds here. Its owner could run code in this process."""
-    file = internals.get_address_file()
-    return hasattr(os, "getuid") and path_exists(file) and file.stat().st_uid not in (0, os.getuid())
+    try:
+        return hasattr(os, "getuid") and internals.get_address_file().stat().st_uid not in (0, os.getuid())
+    except OSError as error:  # a file that cannot be looked up may be anybody's
+        return not isinstance(error, FileNotFoundError)
 
 
 def restrict_next_cluster() -> None:
