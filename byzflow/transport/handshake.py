@@ -22,7 +22,7 @@ from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
 
 WIRE_VERSION = 1  # version of the messages on a link
-PROTOCOL = "0.17.0"
+PROTOCOL = "0.18.0"
 """Both sides send it, and refuse another one. It changes whenever the messages or the terms of a run do."""
 OPENING, READY = "handshake", "ready"
 OTHER_TERMS = 2  # the number of a refusal's frame, if the two sides' settings differ

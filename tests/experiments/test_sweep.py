@@ -198,6 +198,7 @@ def test_any_key_that_can_change_a_figure_changes_the_id() -> None:
                 "description": __file__,
                 "topology": "ring",
                 "roles": "train",
+                "shards": {0: 1},
             }.get(key)
             new = new or other.get(type(value), (1, 2))
             new = not value if isinstance(value, bool) else new

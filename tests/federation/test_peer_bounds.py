@@ -76,7 +76,7 @@ def send_offers(peer, *offers):
 
 
 def join_run(peer):
-    return peer.join(ModuleState(nn.Linear(1, 1, bias=False)), "whole")
+    return peer.join(ModuleState(nn.Linear(1, 1, bias=False)), "whole", last_start=0)
 
 
 @pytest.mark.parametrize(("count", "f", "quorum"), [(2, 0, 1), (3, 1, 1), (4, 1, 2), (9, 1, 2), (5, 2, 2), (7, 2, 4)])
@@ -355,7 +355,8 @@ def test_a_compressing_peer_sends_its_whole_model_only_to_one_that_lacks_it(has_
         peer._end_round(peer.state)
         offer = await peer._publish_offer(loop_peer.Offer(TRAINED, make_state(1)))
         assert offer.state.parameters.item() == pytest.approx(1, abs=0.01)
-        sent = [connection.outbox.get_nowait().frame.body[-1] for _ in range(connection.outbox.qsize())]
+        mixes, *sent = [connection.outbox.get_nowait().frame.body[-1] for _ in range(connection.outbox.qsize())]
+        assert mixes == 0
         assert peer._check_state(None, sent[-1]) is None
         assert peer._check_state(None, sent[-1][1:]) is not None
         return list(map(len, sent))

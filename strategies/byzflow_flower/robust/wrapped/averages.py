@@ -7,14 +7,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cache, wraps
-from inspect import signature
 from typing import Any, NamedTuple
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, Message
-from flwr.common import Parameters
 from numpy.typing import NDArray
 
+from byzflow.common.type_hints import read_signature
 from byzflow_flower.arrays.parameters import to_unchecked_record
 from byzflow_flower.arrays.records import copy_arrays, select_records
 from byzflow_flower.robust.wrapped.metric_functions import is_from_flower
@@ -73,13 +72,13 @@ def record_average(step: Callable[..., Any]) -> Callable[..., Any]:
     def call_step(*args: Any, **kwargs: Any) -> Any:
         if (averages := _averages.get()) is None:
             return step(*args, **kwargs)
-        call = signature(step).bind(*args, **kwargs)
+        call = read_signature(step).bind(*args, **kwargs)
         name = list(call.arguments)[2]  # after `self` and the round
         replies = call.arguments[name] = list(call.arguments[name])
         models = [_list_bytes(reply) for reply in replies]
         arrays, metrics = step(*call.args, **call.kwargs)
         if arrays is not None:
-            result = to_unchecked_record(arrays) if isinstance(arrays, Parameters) else copy_arrays(arrays)
+            result = copy_arrays(arrays) if isinstance(arrays, ArrayRecord) else to_unchecked_record(arrays)
             averages.append(Average(models, result))
         return arrays, metrics
 
