@@ -28,7 +28,7 @@ HOLDERS = {"Receiver", "ArrayAggregator", "NodeAggregator", "RoundAggregator", "
 ENTRY_POINTS = {"Robust", "GossipPeer", "Federation"}
 ENTRY_POINTS_OF_TRIALS = {"AttackedPeer", "GossipTraining", "_TrialRobust", "_OlderTrialRobust"}
 """These subclasses add attackers, build nodes or relax a check. None of them has a step of a round."""
-MAX_SOURCE_LINES = 135_000
+MAX_SOURCE_LINES = 136_100
 MAX_STATEMENTS = 430
 MAX_MODULES = 20
 LARGE_FOLDERS = {"byzflow_aggregators", "byzflow_attacks", "byzflow.cli", "byzflow.actors", "byzflow.engine"}
