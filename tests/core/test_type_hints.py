@@ -26,8 +26,9 @@ from byzflow.testing import check_operator
 from byzflow.transport.objects import pickle_code
 from byzflow_compat.byzpy.nodes import DistributedByzantineNode
 from byzflow_flower import AttackedGrid, LocalGrid, Robust
-from byzflow_lightning import VirtualWorkers, client_app
+from byzflow_lightning import RobustGossip, VirtualWorkers, client_app
 from tests.core.source_code import read_sources
+from tests.federation.loop_peers import WAIT_S, run_sites
 from tests.flower.federation import make_grid, make_initial_model
 from tests.packaging.temporary_plugins import install_plugin, temp_site_packages  # noqa: F401
 
@@ -227,6 +228,35 @@ def test_a_server_calls_its_loss():
     server = byzflow.RobustServer(f=1, server_loss=add_hints(lambda model: model.square().sum(), calls))
     server.aggregate(dict(enumerate(ROWS)), start=torch.zeros(2))
     assert calls
+
+
+def test_a_trace_calls_its_loss():
+    def compute_losses(model: Unknown, samples: Unknown) -> Unknown:
+        return (samples @ model).square()
+
+    server = byzflow.RobustServer(f=1, contributions=True)
+    model = server.aggregate(dict(enumerate(ROWS)), start=torch.zeros(2)).value
+    assert "4" in str(server.contributions.trace(compute_losses, model, *torch.ones(2, 100, 2)))
+
+
+@pytest.mark.medium
+@pytest.mark.filterwarnings("ignore")  # Lightning's advice
+def test_a_peer_and_its_callback_call_their_losses():
+    calls = set()
+    losses = [add_hints(lambda model: sum(array.square().sum() for array in model.values()), calls) for _ in range(3)]
+
+    def run_site(peers, index):
+        model, options = BoringModel(), {"timeout": WAIT_S, "validation_loss": losses[index]}
+        if index:
+            with byzflow.GossipPeer(model, peers, index, **options) as peer:
+                model.layer.bias.data += index
+                peer.mix()
+        else:
+            gossip = RobustGossip(peers, index, **options)
+            Trainer(max_steps=1, callbacks=[gossip], logger=False, enable_checkpointing=False).fit(model)
+
+    run_sites(run_site, 3)
+    assert calls == set(losses)
 
 
 def test_a_loss_of_two_arguments_is_refused_with_its_hints():

@@ -12,6 +12,7 @@ import sys
 import traceback
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 from unittest.mock import patch
 
 import lightning.pytorch as pl
@@ -43,8 +44,16 @@ from tests.flower.federation import make_grid_from_update
 from tests.lightning.ranks import prepare_forks, silence_logs
 from tests.ports import free_port
 
+if TYPE_CHECKING:
+    from typing import Any as Unknown
+
 RANKS, SAMPLES, BATCH_SIZE = 3, 24, 8
 QUIET = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False, "enable_model_summary": False}
+
+
+def keep_batch(batch: Unknown) -> Unknown:
+    """A poison with hints that cannot be evaluated."""
+    return batch
 
 
 class Samples(Dataset):
@@ -204,7 +213,7 @@ def run_together(rank, addresses, folder):
         fit_on_ranks = partial(fit, make_data=make_loader, devices=RANKS, strategy="ddp")
         fit_on_ranks(RobustDDP())
         fit_on_ranks(strategy=RobustDDPStrategy())
-        fit_on_ranks(AttackedDDP(ranks=[0], poison=lambda batch: batch), RobustDDP())
+        fit_on_ranks(AttackedDDP(ranks=[0], poison=keep_batch), RobustDDP())
         fit_on_ranks(RankWatch())
         reduce_in_own_loop()
         dist.destroy_process_group()
