@@ -12,6 +12,7 @@ from flwr.serverapp.strategy import FedAvg
 
 import byzflow
 from byzflow.aggregation.reported_scores import cap_counts, compute_clipped_mean
+from byzflow.benchmark.drawn.results import UNRESTORED
 from byzflow.errors import ArgumentError, SpecError
 from byzflow_flower import GossipStrategy, LocalGrid, Robust, gossip_client, legacy
 from byzflow_flower.robust.wrapped.metric_functions import call_with_fallbacks
@@ -275,7 +276,14 @@ def test_a_client_whose_scores_stay_far_off_gets_a_remark(value, is_named, tmp_p
 
 @pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
-    ("options", "factor"), [({}, 3), ({"f": 2}, 1), ({"f": 2, "examples_cap": 100}, 1), ({"server_loss": True}, 6)]
+    ("options", "factor"),
+    [
+        ({}, 3),
+        ({"f": 2}, 1),
+        ({"f": 2, "examples_cap": 100}, 1),
+        ({"server_loss": True, "aggregator": UNRESTORED, "f": 4}, 6),
+        ({"server_loss": True}, 6 + 2 * 36 / (10 - 4)),  # the stretch, and two restored shares
+    ],
 )
 @pytest.mark.parametrize("boost", [4, 1e6])
 def test_a_claim_of_a_billion_examples_keeps_a_step_within_its_bound(options, factor, boost):
@@ -294,7 +302,7 @@ def test_a_claim_of_a_billion_examples_keeps_a_step_within_its_bound(options, fa
         return app
 
     if "server_loss" in options:
-        options = {"server_loss": lambda arrays: float(np.square(to_numpy(arrays)["w"] - 1000).mean())}
+        options = options | {"server_loss": lambda arrays: float(np.square(to_numpy(arrays)["w"] - 1000).mean())}
     models = []
     strategy = Robust(FedAvg(fraction_evaluate=0.0), **options)
     strategy.start(
