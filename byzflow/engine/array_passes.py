@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.engine import device_passes, kernels
+from byzflow.engine import kernels
 from byzflow.engine.clamping import ClampedResult, iter_shifted_tables
 from byzflow.engine.passes import fill_spans
 from byzflow.engine.row_table import KINDS, RowTable, get_kernel_dtype, pack_addresses
@@ -126,6 +126,8 @@ class ArrayPasses:
         self._library = kernels.load_library() if rows.layout.device == CPU else None
         self._tables = _list_tables_in_place(rows) if self._library else None
         if rows.layout.device != CPU:
+            from byzflow.engine import device_passes
+
             sums = device_passes.measure_arrays(rows)
         else:
             sums = self._measure_compiled(self._library) if self._library else self._measure_tiles()
@@ -344,6 +346,8 @@ def sum_rows(passes: ArrayPasses, rule: ClippedSum, audit: bool = False) -> Clam
     if passes._library:
         answer, sums = passes._sum_compiled(passes._library, pack_sum(rule), audit)
     elif passes._rows.layout.device != CPU:
+        from byzflow.engine import device_passes
+
         answer, sums = device_passes.sum_clipped(passes._rows, pack_sum(rule), audit)
     else:
         answer, sums = passes._sum_tiles(pack_sum(rule), audit)

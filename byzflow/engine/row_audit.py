@@ -8,7 +8,6 @@ import torch
 from torch import Tensor
 
 from byzflow.common.arrays.numerics import is_finite
-from byzflow.engine.device_passes import compute_squared_distances
 from byzflow.engine.host_copies import copy_rows_to_host, needs_host_copy
 from byzflow.engine.tile_math import apply_columns, choose_tile_width
 from byzflow.gram import Floats
@@ -85,6 +84,8 @@ def measure_distances(rows: AnyRows, value: AnyRows) -> Tensor:
     if needs_host_copy(rows.layout.device):
         rows, value = copy_rows_to_host(rows), copy_rows_to_host(value)
     if rows.layout.device != CPU:
+        from byzflow.engine.device_passes import compute_squared_distances
+
         squares = compute_squared_distances(rows, value)
     else:
         squares = torch.zeros(rows.n, dtype=torch.float64)
