@@ -4,7 +4,7 @@ import copy
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
@@ -109,6 +109,7 @@ def test_an_excluded_sender_is_not_suspect_on_the_line_along_which_all_differ(ow
 
 @pytest.mark.medium
 @settings(max_examples=25, derandomize=True, deadline=None)
+@example(np.tile([[1e-131]] * 4 + [[1e139]], (7, 1, 4)), np.tile([1e50] * 4 + [1.0], (7, 1)))  # norm / size overflows
 @given(arrays(np.float64, (7, 5, 4), elements=st.floats(allow_nan=False)), arrays(np.float64, (7, 5)))
 def test_any_rounds_leave_a_finite_state_and_the_earlier_one_unchanged(rounds, claims):
     state = {}

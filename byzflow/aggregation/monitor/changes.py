@@ -142,7 +142,7 @@ def track_level(state: SenderState, level: Level, value: float, ratio: float) ->
     jump_key, rounds_key, last_key, usual_key, variance_key = _name_stored_keys(level.name)
     rounds = state.get(rounds_key, 0)
     variance = state.get(variance_key, 0)
-    log_ratio = math.log(max(ratio, TINY))
+    log_ratio = math.log(min(max(ratio, TINY), 1 / TINY))  # a huge norm over a tiny claimed size may be Inf
     usual = state.get(usual_key, 0) if rounds else log_ratio
     growth = log_ratio - max(usual, math.log(level.min_usual_ratio))
     has_jump = False
