@@ -28,7 +28,7 @@ from byzflow.aggregation.rules.stages import list_stages
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.engine.declared_state import get_declared_state, get_sender_state
 from byzflow.engine.extras import COMMON_EXTRAS, RowNumbers, get_declared_extras, get_per_row_extras
-from byzflow.engine.passes import compute_inner_products
+from byzflow.engine.passes.interface import compute_inner_products
 from byzflow.errors import NotEnoughSenders, RowsError
 from byzflow.gram import Gram
 from byzflow.layout import create_on_cpu

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from benchmarks.lightning.accuracy import print_header, print_row
 from benchmarks.lightning.tasks import FEATURES, TASKS
-from byzflow.engine.sketch import SKETCH, Placement, Sketch, place_rows
+from byzflow.engine.passes.sketch import SKETCH, Placement, Sketch, place_rows
 from byzflow.gram import Floats, Gram
 from byzflow_lightning import RobustReducer
 

@@ -13,7 +13,7 @@ from torch.nn.functional import normalize
 
 from benchmarks.lightning.tasks import Samples
 from byzflow import Operator
-from byzflow.engine.sketch import SIGN_PERIOD, Placement, list_bucket_starts, make_signs, place_rows
+from byzflow.engine.passes.sketch import SIGN_PERIOD, Placement, list_bucket_starts, make_signs, place_rows
 from byzflow_lightning.reducer.exchange.rank_history import list_excluded_rows
 
 GradientFault = Callable[[Tensor, torch.Generator], Tensor]

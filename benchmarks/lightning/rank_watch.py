@@ -19,7 +19,7 @@ from torch import Tensor
 
 from benchmarks.lightning import small_gpt
 from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
-from byzflow.engine.sketch import Placement, Sketch, place_rows
+from byzflow.engine.passes.sketch import Placement, Sketch, place_rows
 from byzflow_lightning.reducer.faults import reduction_monitor
 from byzflow_lightning.reducer.faults.rank_statistics import (
     Finding,

@@ -14,7 +14,7 @@ from benchmarks.lightning.faults import Fault, add_trigger, choose_direction, me
 from benchmarks.lightning.small_gpt import set_gradient
 from benchmarks.lightning.tasks import Samples, Task
 from byzflow.aggregation.participation import aggregate_round
-from byzflow.engine.sketch import Placement, place_rows
+from byzflow.engine.passes.sketch import Placement, place_rows
 from byzflow_lightning import RobustReducer
 
 ORACLE = "oracle"

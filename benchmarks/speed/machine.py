@@ -11,7 +11,7 @@ from tests.operators import peers
 
 def describe(threads: int) -> dict[str, Any]:
     """The machine and the versions of everything that takes part."""
-    from byzflow.engine import kernels
+    from byzflow.engine.passes.with_c import kernels
 
     return {
         "processor": _processor(),

@@ -209,7 +209,7 @@ def _probe_aggregation() -> str:
 
 
 def _probe_kernels() -> str:
-    from byzflow.engine.kernels import KERNELS_ENV_VAR, describe_kernels, load_library
+    from byzflow.engine.passes.with_c.kernels import KERNELS_ENV_VAR, describe_kernels, load_library
 
     if load_library() is None and os.environ.get(KERNELS_ENV_VAR) != "torch":
         raise Absent("not compiled, so aggregation is several times slower: install gcc or clang, then byzflow again")

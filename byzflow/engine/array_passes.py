@@ -14,11 +14,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.engine import kernels
+from byzflow.engine.passes.with_c import kernels
 from byzflow.engine.clamping import ClampedResult, iter_shifted_tables
-from byzflow.engine.passes import fill_spans
-from byzflow.engine.row_table import KINDS, RowTable, get_kernel_dtype, pack_addresses
-from byzflow.engine.tile_math import choose_tile_width
+from byzflow.engine.passes.interface import fill_spans
+from byzflow.engine.passes.with_c.row_table import KINDS, RowTable, get_kernel_dtype, pack_addresses
+from byzflow.engine.passes.with_torch.tiling import choose_tile_width
 from byzflow.errors import ContractError
 from byzflow.gram import Floats
 from byzflow.layout import CPU, Flat, Span
@@ -126,9 +126,9 @@ class ArrayPasses:
         self._library = kernels.load_library() if rows.layout.device == CPU else None
         self._tables = _list_tables_in_place(rows) if self._library else None
         if rows.layout.device != CPU:
-            from byzflow.engine import device_passes
+            from byzflow.engine.passes.with_torch import passes
 
-            sums = device_passes.measure_arrays(rows)
+            sums = passes.measure_arrays(rows)
         else:
             sums = self._measure_compiled(self._library) if self._library else self._measure_tiles()
         self.is_finite: NDArray[np.bool_] = np.isfinite(sums[..., 2].max(0))
@@ -346,9 +346,9 @@ def sum_rows(passes: ArrayPasses, rule: ClippedSum, audit: bool = False) -> Clam
     if passes._library:
         answer, sums = passes._sum_compiled(passes._library, pack_sum(rule), audit)
     elif passes._rows.layout.device != CPU:
-        from byzflow.engine import device_passes
+        from byzflow.engine.passes.with_torch import passes
 
-        answer, sums = device_passes.sum_clipped(passes._rows, pack_sum(rule), audit)
+        answer, sums = passes.sum_clipped(passes._rows, pack_sum(rule), audit)
     else:
         answer, sums = passes._sum_tiles(pack_sum(rule), audit)
     if not audit:

@@ -19,7 +19,7 @@ from byzflow.parameters import format_spec_value, list_parameters
 from byzflow.rows import AnyRows, Rows
 
 if TYPE_CHECKING:
-    from byzflow.engine.plan import Plan
+    from byzflow.engine.run.plan import Plan
 
 METHODS = ("weights", "finish", "columns", "produce")
 Nonfinite = Literal["reject", "raise", "keep"]
@@ -265,7 +265,7 @@ class Operator:
 
     def plan(self, n: int, d: int) -> Plan:
         """Return the passes over n rows of d float32 coordinates, with their expected time on this machine."""
-        from byzflow.engine.plan import estimate_plan
+        from byzflow.engine.run.plan import estimate_plan
 
         return estimate_plan(self, n, d)
 
@@ -293,7 +293,7 @@ def mark_as_auto(operator: Operator) -> Operator:
 @cache
 def _import_engine() -> Callable[..., Aggregation]:
     """Return `execute_operator`, whose module imports this one. An import in every call would be slow."""
-    from byzflow.engine.execute import execute_operator
+    from byzflow.engine.run.execute import execute_operator
 
     return execute_operator
 

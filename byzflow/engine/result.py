@@ -24,7 +24,7 @@ class Aggregation:
     weights : the aggregation weight of each update, (n,) float64; 0 if rejected, and None without an audit. For
         coordinate-wise aggregators, it is estimated from a sample of coordinates.
     distances : the distance from each update to the aggregate, (n,) float64; inf if rejected. None unless every stage
-        is a `Mixing`; `byzflow.engine.row_audit.measure_distances` then computes it in an extra pass.
+        is a `Mixing`; `byzflow.engine.run.row_audit.measure_distances` then computes it in an extra pass.
     rejected : indices of the updates that contained NaN or Inf.
     votes : missing participants that were replaced by zero updates; see `byzflow.aggregation.participation`.
     bound_exceeded : whether more than f updates were rejected.

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import NDArray
 
-from byzflow.engine import kernels
+from byzflow.engine.passes.with_c import kernels
 from byzflow.errors import RowsError
 from byzflow.gram import Gram, compute_eigenpairs, dot, matvec
 

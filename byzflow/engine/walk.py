@@ -19,7 +19,7 @@ from torch import Tensor
 
 from byzflow.engine.declared_state import get_declared_state, get_sender_state, open_state
 from byzflow.engine.extras import COMMON_EXTRAS, check_stage_extras, get_declared_extras, get_per_row_extras
-from byzflow.engine.passes import compute_inner_products
+from byzflow.engine.passes.interface import compute_inner_products
 from byzflow.errors import ContractError, NotEnoughSenders, SpecError
 from byzflow.gram import Floats, Gram, Indices, is_diagonal, matmul
 from byzflow.operators import Chain, Mixing, Operator, PreAggregator, get_keyword_names

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.engine import kernels
+from byzflow.engine.passes.with_c import kernels
 from byzflow.gram import Floats, Gram, dot, matmul, matvec, take_in_order
 
 # With more rows, the test of each needs a fast matrix product.

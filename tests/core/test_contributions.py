@@ -14,7 +14,7 @@ import byzflow
 from byzflow.aggregation import contributions as sums_module
 from byzflow.aggregation.contributions import SHARED
 from byzflow.contributions import _choose_named
-from byzflow.engine import kernels
+from byzflow.engine.passes.with_c import kernels
 from byzflow.errors import ArgumentError, CheckpointError, DataError, ModelError, SpecError
 from byzflow.operators import StateReport
 from byzflow.passes import ClippedSum

@@ -10,8 +10,10 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.engine import cuda, kernels, plan
-from byzflow.engine.passes import compute_gram_diagonal, compute_inner_products, materialize_rows, reduce_columns
+from byzflow.engine.passes.with_triton import cuda
+from byzflow.engine.passes.with_c import kernels
+from byzflow.engine.run import plan
+from byzflow.engine.passes.interface import compute_gram_diagonal, compute_inner_products, materialize_rows, reduce_columns
 from byzflow.errors import ByzflowError, NonFiniteRows
 from byzflow.gram import Gram
 from byzflow.ranks import build_sorting_network, make_median_rule
@@ -138,8 +140,8 @@ def test_kernels_and_torch_agree(path: str, tmp_path: Path) -> None:
     if path != "torch" and not (kernels.FOLDER / f"_kernels_{path}.so").exists():
         pytest.skip(f"no kernels for {path} were compiled")
     program = (
-        "import sys, torch, byzflow.engine.kernels\n"
-        "assert not byzflow.engine.kernels.load_library.cache_info().currsize\n"
+        "import sys, torch, byzflow.engine.passes.with_c.kernels\n"
+        "assert not byzflow.engine.passes.with_c.kernels.load_library.cache_info().currsize\n"
         "x = torch.randn(12, 3000, generator=torch.Generator().manual_seed(5))\n"
         f"torch.save([byzflow.aggregate(spec, x, f=2) for spec in {SPECS}], sys.argv[1])\n"
     )
@@ -240,7 +242,7 @@ def test_with_norms_alone_the_result_is_the_same(spec: str, monkeypatch: pytest.
     x = torch.stack(draw_rows(9, 400))
     x[2, 5] = torch.nan
     with_norms = byzflow.parse(spec, f=2).explain(x)
-    monkeypatch.setattr("byzflow.engine.execute.needs_norms_at_most", lambda operator: False)
+    monkeypatch.setattr("byzflow.engine.run.execute.needs_norms_at_most", lambda operator: False)
     whole = byzflow.parse(spec, f=2).explain(x)
     torch.testing.assert_close(with_norms.value, whole.value)
     torch.testing.assert_close(with_norms.weights, whole.weights)

@@ -4,8 +4,9 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.engine import row_table, tile_math
-from byzflow.engine.row_audit import measure_distances
+from byzflow.engine.passes.with_c import row_table
+from byzflow.engine.passes.with_torch import tiling
+from byzflow.engine.run.row_audit import measure_distances
 from byzflow.errors import ExtraError, NonFiniteRows, NotEnoughSenders
 from byzflow.gram import nearest, smallest
 from byzflow.ranks import ClampedMean, MeanPlusDeviation, NearestMean, RankMean, make_median_rule
@@ -37,7 +38,7 @@ def test_the_size_of_a_tile_does_not_matter(spec: str, monkeypatch: pytest.Monke
     x = draw_rows(12, 3000).double()
     baseline = byzflow.aggregate(spec, x, f=2)
     monkeypatch.setattr(row_table, "TILE_ELEMENTS", 1200)
-    monkeypatch.setattr(tile_math, "TILE_ELEMENTS", 1200)
+    monkeypatch.setattr(tiling, "TILE_ELEMENTS", 1200)
     other = byzflow.aggregate(spec, x, f=2)
     torch.testing.assert_close(baseline, other, rtol=1e-12, atol=1e-12)
     if spec in ("median", "trimmed_mean"):

@@ -36,7 +36,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow.actors.conformance": {"_inside"},  # a method of its own test object
     "byzflow.actors.waiting": {"_default_executor", "_max_workers"},  # of asyncio; without them, no step passes
     "byzflow.aggregation.memory.exclusion": {"_report_server_loss"},  # of Operator; the manual documents it
-    "byzflow.engine.kernels": {"_kernels_"},
+    "byzflow.engine.passes.with_c.kernels": {"_kernels_"},
     "byzflow.peers.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink
     "byzflow.peers.network.tcp": {"_close_after_delivery"},
     "byzflow.common.blocking": {"_enter_task", "_leave_task", "_set_running_loop"},  # in asyncio's `__all__`

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.engine.stack import Vectors, run_stack
+from byzflow.engine.run.stack import Vectors, run_stack
 from byzflow.errors import RowsError
 from byzflow.layout import Span
 from byzflow.passes import compute_inner_products

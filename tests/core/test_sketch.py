@@ -8,7 +8,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from byzflow.engine.sketch import BUCKETS, Placement, Sketch, count_buckets, place_rows
+from byzflow.engine.passes.sketch import BUCKETS, Placement, Sketch, count_buckets, place_rows
 from byzflow.rows import Rows, Streamed
 from tests.reference.bias import make_sketch_matrix
 

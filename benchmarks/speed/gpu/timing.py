@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from byzflow.engine import cuda
+from byzflow.engine.passes.with_triton import cuda
 
 
 def parse_arguments(description: str | None, cases: Sequence[str]) -> argparse.Namespace:

@@ -8,7 +8,7 @@ from torch import Tensor
 
 import byzflow
 from benchmarks.speed.operators.workloads import Workload, extras_for
-from byzflow.engine.passes import compute_inner_products, materialize_rows, reduce_columns
+from byzflow.engine.passes.interface import compute_inner_products, materialize_rows, reduce_columns
 from byzflow.gram import Gram
 from byzflow.operators import Chain, CoordinateWise, Mixing, Operator
 from byzflow.ranks import make_median_rule

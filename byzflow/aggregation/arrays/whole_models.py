@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from byzflow.aggregation.participation import aggregate_round
-from byzflow.engine.row_audit import measure_distances
+from byzflow.engine.run.row_audit import measure_distances
 from byzflow.errors import RowsError
 from byzflow.gram import Floats
 from byzflow.layout import Span, create_on_cpu

@@ -12,7 +12,7 @@ from typing import Any
 
 from byzflow.aggregation.arrays.layers import needs_layers
 from byzflow.common.text.name_lists import node_sort_key
-from byzflow.engine.stack import is_screened_stackable
+from byzflow.engine.run.stack import is_screened_stackable
 from byzflow.engine.walk import has_state
 from byzflow.errors import FederationError, QuorumLost, format_error
 from byzflow.federation.round_report import Ledgers

@@ -17,7 +17,7 @@ from byzflow.aggregation.memory.exclusion import can_exclude
 from byzflow.aggregation.monitor.neighbours import LagVote
 from byzflow.aggregation.participation import count_neutral_votes
 from byzflow.engine.declared_state import Declaration, get_declared_state, get_sender_state
-from byzflow.engine.stack import StackResult, Vectors, is_screened_stackable, run_screened_stack, run_stack
+from byzflow.engine.run.stack import StackResult, Vectors, is_screened_stackable, run_screened_stack, run_stack
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.rounds.adversary import AttackVectors, Audience, Audiences
 from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome

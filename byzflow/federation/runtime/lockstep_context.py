@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from byzflow.engine.stack import Vectors
+from byzflow.engine.run.stack import Vectors
 from byzflow.errors import QuorumLost
 from byzflow.federation.rounds.adversary import DERIVED_FROM
 from byzflow.federation.rounds.node_context import NodeContext

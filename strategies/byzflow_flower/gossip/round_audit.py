@@ -10,7 +10,7 @@ import numpy as np
 from flwr.app import ArrayRecord, MetricRecord
 
 import byzflow
-from byzflow.engine.row_audit import measure_distances
+from byzflow.engine.run.row_audit import measure_distances
 from byzflow.rows import Rows
 from byzflow.verdicts.conversion import convert_record
 from byzflow.verdicts.rounds import Round, name_node

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from byzflow import Aggregation, Operator
 from byzflow.aggregation.rules.rank_checks import WHOLE_GRADIENTS, check_fsdp_aggregator
 from byzflow.common import torch_internals
-from byzflow.engine import cuda
+from byzflow.engine.passes.with_triton import cuda
 from byzflow.errors import ByzflowError, NeedsWholeRows, NotEnoughSenders, SpecError
 from byzflow_lightning.reducer.exchange.collectives import Aggregate, Trust, aggregate_gathered, aggregate_sharded
 from byzflow_lightning.reducer.gathers import all_gather_rows

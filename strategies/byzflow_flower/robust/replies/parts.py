@@ -21,7 +21,7 @@ from byzflow.aggregation.state import State
 from byzflow.engine.declared_state import get_sender_state
 from byzflow.engine.extras import expand_state, select_extras_with_votes
 from byzflow.engine.result import Aggregation, renumber_frozen
-from byzflow.engine.row_audit import measure_distances
+from byzflow.engine.run.row_audit import measure_distances
 from byzflow.errors import RowsError
 from byzflow.layout import Span
 from byzflow.rows import Rows, Shifted

@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from byzflow import Aggregation
-from byzflow.engine.sketch import Placement, place_rows
+from byzflow.engine.passes.sketch import Placement, place_rows
 from byzflow_lightning.reducer.exchange.collectives import Aggregate, Shards
 
 

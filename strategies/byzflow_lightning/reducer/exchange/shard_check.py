@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from byzflow import Aggregation
-from byzflow.engine.passes import compute_gram_diagonal
+from byzflow.engine.passes.interface import compute_gram_diagonal
 from byzflow.errors import RowsError
 from byzflow.gram import Floats
 from byzflow.layout import create_on_cpu

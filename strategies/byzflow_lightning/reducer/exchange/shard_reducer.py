@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from byzflow import Aggregation
 from byzflow.common import torch_internals
-from byzflow.engine.sketch import Placement
+from byzflow.engine.passes.sketch import Placement
 from byzflow.errors import RowsError, SpecError
 from byzflow_lightning.reducer.buffers.agreement import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.exchange.collectives import Shards

@@ -9,7 +9,7 @@ from byzflow import Aggregation
 from byzflow.aggregation.bias_test import BIAS, EXCLUDED_STEPS, PERSISTENCE, SCALARS, WIDTH, BiasTest, measure_bias
 from byzflow.aggregation.sender_history import COLUMNS, HISTORY, stack_entries
 from byzflow.common.text.name_lists import join_names
-from byzflow.engine.sketch import Placement, count_buckets, find_placement
+from byzflow.engine.passes.sketch import Placement, count_buckets, find_placement
 from byzflow.errors import sanitize_line
 from byzflow.gram import Floats
 from byzflow.layout import Layout

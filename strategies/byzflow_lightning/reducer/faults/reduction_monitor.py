@@ -18,7 +18,7 @@ from byzflow.aggregation.attack_extras import describe_dropped_nan
 from byzflow.aggregation.memory.exclusion import can_exclude
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.aggregation.sender_history import declares_history
-from byzflow.engine.sketch import Sketch
+from byzflow.engine.passes.sketch import Sketch
 from byzflow.errors import SpecError
 from byzflow.layout import Layout
 from byzflow.operators import Exclusion, reads_sketch

@@ -18,7 +18,7 @@ from torch import Tensor
 from byzflow.common.arrays.flat_arrays import check_storage
 from byzflow.engine.device_tiles import read_spans
 from byzflow.engine.host_copies import HostCopy, copy_rows_to_host, needs_host_copy
-from byzflow.engine.tile_math import choose_tile_width
+from byzflow.engine.passes.with_torch.tiling import choose_tile_width
 from byzflow.gram import Floats, Indices
 from byzflow.layout import Layout, Span, send_to_device
 from byzflow.rows import MAX_MAGNITUDE, AnyRows, Rows

@@ -1,8 +1,8 @@
 """The two passes over the rows: one sums the Gram over tiles of coordinates, one combines or ranks them.
 
 Both read each coordinate once, hold one tile at a time and never stack the rows. On the CPU compiled kernels run
-them in place (`byzflow.engine.kernels`). Without them, and for rules that are not made of ranks, torch does. Rows on
-another device take `byzflow.engine.device_passes`, which only they import.
+them in place (`byzflow.engine.passes.with_c.kernels`). Without them, and for rules that are not made of ranks, torch does. Rows on
+another device take `byzflow.engine.passes.with_torch.passes`, which only they import.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -12,10 +12,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.engine import kernels
+from byzflow.engine.passes.with_c import kernels
 from byzflow.engine.host_copies import copy_rows_to_host, move_tensors, needs_host_copy
-from byzflow.engine.row_table import KINDS, RowTable, get_kernel_dtype, iter_row_tables, pack_addresses
-from byzflow.engine.tile_math import add_inner_products, apply_columns, choose_tile_width, find_nonfinite_rows
+from byzflow.engine.passes.with_c.row_table import KINDS, RowTable, get_kernel_dtype, iter_row_tables, pack_addresses
+from byzflow.engine.passes.with_torch.tiling import add_inner_products, apply_columns, choose_tile_width, find_nonfinite_rows
 from byzflow.layout import CPU, Flat, create_on_cpu
 from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Mixed, Shifted, clamp_to_float64
@@ -35,9 +35,9 @@ def compute_inner_products(rows: AnyRows, vectors: Sequence[AnyRows]) -> tuple[T
     if needs_host_copy(device):
         return compute_inner_products(copy_rows_to_host(rows), [copy_rows_to_host(vector) for vector in vectors])
     if device != CPU:
-        from byzflow.engine import device_passes
+        from byzflow.engine.passes.with_torch import passes
 
-        return device_passes.compute_inner_products(rows, vectors)
+        return passes.compute_inner_products(rows, vectors)
     if (lib := kernels.load_library()) is not None:
         return _compute_gram_compiled(lib, rows, vectors)
     vector_count = sum(vector.n for vector in vectors)
@@ -64,9 +64,9 @@ def compute_gram_diagonal(rows: AnyRows) -> tuple[Tensor, Tensor]:
 def _iter_squared_norms(rows: AnyRows) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield the squared norms in each part of the coordinates, and which rows hold NaN or Inf there."""
     if rows.layout.device != CPU:
-        from byzflow.engine import device_passes
+        from byzflow.engine.passes.with_torch import passes
 
-        yield device_passes.compute_squared_norms(rows)
+        yield passes.compute_squared_norms(rows)
     elif (lib := kernels.load_library()) is not None:
         for table in iter_row_tables([rows], rows.layout, kernels.get_sum_order()):
             yield kernels.compute_squared_norms(lib, table)
@@ -98,9 +98,9 @@ def compute_columns(
         answers, bad = compute_columns(copy_rows_to_host(rows), columns, count, rule)
         return move_tensors(answers, rows.layout.device), bad
     if rows.layout.device != CPU:
-        from byzflow.engine import device_passes
+        from byzflow.engine.passes.with_torch import passes
 
-        return device_passes.compute_columns(rows, columns, count, rule)
+        return passes.compute_columns(rows, columns, count, rule)
     lib = kernels.load_library()
     if lib is not None and rule is not None and rows.n <= kernels.MAX_RANKED_ROWS:
         return _rank_compiled(lib, rows, rule)
@@ -120,9 +120,9 @@ def materialize_rows(rows: AnyRows) -> list[Flat]:
     if needs_host_copy(rows.layout.device):
         return [move_tensors(answer, rows.layout.device) for answer in materialize_rows(copy_rows_to_host(rows))]
     if rows.layout.device != CPU:
-        from byzflow.engine import device_passes
+        from byzflow.engine.passes.with_torch import passes
 
-        return device_passes.materialize_rows(rows)
+        return passes.materialize_rows(rows)
     lib = kernels.load_library()
     answers = rows.layout.empty(rows.n)
     if lib is not None and isinstance(rows, Mixed) and (_combine_compiled(lib, rows, answers) or rows.n == 1):

@@ -25,12 +25,12 @@ from torch import Tensor
 
 from byzflow.common import torch_internals
 from byzflow.common.system import count_processors
-from byzflow.engine.row_table import KINDS, RowTable, get_kernel_dtype
+from byzflow.engine.passes.with_c.row_table import KINDS, RowTable, get_kernel_dtype
 from byzflow.errors import ByzflowError
 from byzflow.ranks import RankMean, build_sorting_network
 
 KERNELS_ENV_VAR = "BYZFLOW_KERNELS"
-FOLDER = Path(__file__).parent
+FOLDER = Path(__file__).parents[2]
 X86_FAMILIES = ("avx512", "avx2", "sse2")
 TILE_WIDTH = 64  # coordinates of a tile of most passes
 GRAM_TILE_WIDTH = 256  # coordinates of a tile of the Gram, which have one reference

@@ -19,7 +19,7 @@ from torch.torch_version import TorchVersion
 
 from byzflow.common.arrays.flat_arrays import check_storage
 from byzflow.engine.device_tiles import group_leaves
-from byzflow.engine.kernels import KERNELS_ENV_VAR, get_sum_order
+from byzflow.engine.passes.with_c.kernels import KERNELS_ENV_VAR, get_sum_order
 from byzflow.errors import KernelFallback, format_error, warn_caller
 from byzflow.layout import CPU, create_on_cpu, send_to_device, supports_float64
 from byzflow.ranks import ClampedMean, RankMean
@@ -185,7 +185,7 @@ def _build_table(leaves: Leaves) -> tuple[Tensor, int]:
 
 def start_kernel(name: str, grid: tuple[int, ...], like: Tensor, *args: Any, **constants: Any) -> None:
     """Start a kernel for rows with the dtype and the device of `like`."""
-    kernel = getattr(import_module("byzflow.engine.cuda_kernel"), name)
+    kernel = getattr(import_module("byzflow.engine.passes.with_triton.cuda_kernel"), name)
     dtype = getattr(import_module("triton.language"), str(like.dtype).removeprefix("torch."))
     with torch.cuda.device(like.device):  # Triton starts a kernel on the current GPU, which may be another one
         kernel[grid](*args, LIKE=dtype, **constants, **COMPILER_OPTIONS)

@@ -11,7 +11,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.engine import cuda
+from byzflow.engine.passes.with_triton import cuda
 from byzflow.engine.device_tiles import (
     allocate_answers,
     group_leaves,
@@ -21,7 +21,7 @@ from byzflow.engine.device_tiles import (
     read_rows,
     read_spans,
 )
-from byzflow.engine.tile_math import add_inner_products, apply_columns, choose_tile_width, find_nonfinite_rows
+from byzflow.engine.passes.with_torch.tiling import add_inner_products, apply_columns, choose_tile_width, find_nonfinite_rows
 from byzflow.layout import Flat, Span, send_to_device
 from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Lines, Mixed, Rows, clamp_to_float64
@@ -34,7 +34,7 @@ MAX_PIECE = 1 << 15  # one block of threads reduces each piece
 
 
 def compute_inner_products(rows: AnyRows, vectors: Sequence[AnyRows]) -> tuple[Tensor, Tensor]:
-    """Return the same as `byzflow.engine.passes.compute_inner_products`."""
+    """Return the same as `byzflow.engine.passes.interface.compute_inner_products`."""
     sums = cuda.sum_inner_products([rows, *vectors], rows.n)
     if sums is None and all(isinstance(part, Rows) for part in (rows, *vectors)) and rows.dtype != torch.float64:
         inner, bad = _measure_from(None, rows, vectors)
@@ -191,7 +191,7 @@ def compute_squared_distances(rows: AnyRows, value: AnyRows) -> Tensor:
 def compute_columns(
     rows: AnyRows, columns: Callable[[Tensor], Tensor], count: int, rule: RankMean | None
 ) -> tuple[list[Flat], Tensor]:
-    """Return the same as `byzflow.engine.passes.compute_columns`."""
+    """Return the same as `byzflow.engine.passes.interface.compute_columns`."""
     answers, blocks = allocate_answers(rows.layout, count)
     bad = torch.zeros(rows.n, dtype=torch.bool, device=rows.layout.device)
     for leaves, block in blocks:
@@ -206,7 +206,7 @@ def compute_columns(
 
 
 def materialize_rows(rows: AnyRows) -> list[Flat]:
-    """Return the same as `byzflow.engine.passes.materialize_rows`."""
+    """Return the same as `byzflow.engine.passes.interface.materialize_rows`."""
     layout = rows.layout
     answers, blocks = allocate_answers(layout, rows.n)
     for leaves, block in blocks:

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from byzflow.common.arrays.numerics import is_finite
 from byzflow.engine.host_copies import copy_rows_to_host, needs_host_copy
-from byzflow.engine.tile_math import apply_columns, choose_tile_width
+from byzflow.engine.passes.with_torch.tiling import apply_columns, choose_tile_width
 from byzflow.gram import Floats
 from byzflow.layout import CPU, Span, create_on_cpu, send_to_device
 from byzflow.ranks import RankMean, Values
@@ -84,7 +84,7 @@ def measure_distances(rows: AnyRows, value: AnyRows) -> Tensor:
     if needs_host_copy(rows.layout.device):
         rows, value = copy_rows_to_host(rows), copy_rows_to_host(value)
     if rows.layout.device != CPU:
-        from byzflow.engine.device_passes import compute_squared_distances
+        from byzflow.engine.passes.with_torch.passes import compute_squared_distances
 
         squares = compute_squared_distances(rows, value)
     else:

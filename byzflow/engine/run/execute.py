@@ -25,7 +25,7 @@ from byzflow.engine.clamping import measure_rows, sum_clamped_rows
 from byzflow.engine.declared_state import close_state, open_state
 from byzflow.engine.extras import check_stage_extras, convert_state_to_per_row, expand_state, select_extras
 from byzflow.engine.host_copies import copy_rows_to_host, move_tensors, needs_host_copy
-from byzflow.engine.passes import (
+from byzflow.engine.passes.interface import (
     compute_columns,
     compute_gram_diagonal,
     compute_inner_products,
@@ -33,10 +33,10 @@ from byzflow.engine.passes import (
     reduce_columns,
 )
 from byzflow.engine.result import Aggregation, FrozenArrays, renumber_frozen
-from byzflow.engine.row_audit import compute_row_weights
+from byzflow.engine.run.row_audit import compute_row_weights
 from byzflow.engine.rows_stage import run_rows_operator
 from byzflow.engine.screening import ScreenedMixing, screen_updates
-from byzflow.engine.sketch import SKETCH, Sketch, sum_with_sketch
+from byzflow.engine.passes.sketch import SKETCH, Sketch, sum_with_sketch
 from byzflow.engine.walk import OPENED_STATE, RowsChainMixer, compute_stage_weights, has_state, needs_norms_at_most
 from byzflow.errors import ByzflowError, ContractError, ExtraError, NeedsWholeRows, NonFiniteRows
 from byzflow.gram import Floats, Gram
