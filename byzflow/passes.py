@@ -14,10 +14,10 @@ from byzflow.aggregation.sender_history import SenderHistory
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.engine.array_passes import ArrayNorms, ArrayPasses, ClippedSum
 from byzflow.engine.declared_state import get_declared_state
-from byzflow.engine.run.execute import collect_extra_vectors
 from byzflow.engine.extras import PerRow, check_stage_extras, select_extras
-from byzflow.engine.passes.with_c.kernels import get_sum_order
 from byzflow.engine.passes.interface import compute_inner_products, materialize_rows, reduce_columns
+from byzflow.engine.passes.with_c.kernels import get_sum_order
+from byzflow.engine.run.execute import collect_extra_vectors
 from byzflow.engine.screening import Neighbourhood, ScreenedMixing
 from byzflow.engine.spectrum import filter_by_variance, find_principal_component
 from byzflow.engine.walk import RowsChainMixer, compute_stage_weights

@@ -23,9 +23,9 @@ from byzflow.actors.record_buffers import RecordBuffers
 from byzflow.actors.tile import PackedVectors, Tile
 from byzflow.aggregation.arrays.state_dicts import Records, is_record
 from byzflow.common.arrays.numerics import is_finite
-from byzflow.engine.run.execute import check_shardable
 from byzflow.engine.extras import PerRow, get_declared_extras
 from byzflow.engine.result import Aggregation
+from byzflow.engine.run.execute import check_shardable
 from byzflow.errors import ActorError, ExtraError, NeedsWholeRows, RowsError, SpecError, WorkerDied
 from byzflow.layout import Layout, Leaf, Span
 from byzflow.operators import Attack, Nonfinite, Operator

@@ -12,11 +12,11 @@ from numpy.typing import NDArray
 
 from byzflow.aggregation.arrays.model_arrays import find_statistics
 from byzflow.aggregation.arrays.state_dicts import Leaf, averages_statistics
-from byzflow.engine.passes.with_c import kernels
 from byzflow.engine.array_passes import ArrayPasses, Indices, pack_sum
 from byzflow.engine.clamping import iter_shifted_tables
-from byzflow.engine.result import Aggregation
+from byzflow.engine.passes.with_c import kernels
 from byzflow.engine.passes.with_c.row_table import RowTable
+from byzflow.engine.result import Aggregation
 from byzflow.engine.screening import ScreenedMixing
 from byzflow.errors import SpecError
 from byzflow.gram import Floats

@@ -14,9 +14,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.engine.passes.with_c import kernels
 from byzflow.engine.clamping import ClampedResult, iter_shifted_tables
 from byzflow.engine.passes.interface import fill_spans
+from byzflow.engine.passes.with_c import kernels
 from byzflow.engine.passes.with_c.row_table import KINDS, RowTable, get_kernel_dtype, pack_addresses
 from byzflow.engine.passes.with_torch.tiling import choose_tile_width
 from byzflow.errors import ContractError

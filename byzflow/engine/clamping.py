@@ -13,9 +13,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.engine.passes.with_c import kernels
 from byzflow.engine.device_tiles import allocate_answers, group_leaves, group_spans, pair_tiles, read_spans
 from byzflow.engine.passes.interface import compute_inner_products, fill_spans
+from byzflow.engine.passes.with_c import kernels
 from byzflow.engine.passes.with_c.row_table import RowTable, iter_row_tables
 from byzflow.engine.passes.with_torch.tiling import choose_tile_width
 from byzflow.gram import Floats, Gram

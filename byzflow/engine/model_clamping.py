@@ -12,7 +12,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.engine.passes.with_c import kernels
 from byzflow.engine.clamping import (
     MAX_POWER_SUM,
     ClampedResult,
@@ -23,6 +22,7 @@ from byzflow.engine.clamping import (
     sum_clamped_rows,
 )
 from byzflow.engine.passes.interface import compute_gram_diagonal, materialize_rows
+from byzflow.engine.passes.with_c import kernels
 from byzflow.engine.passes.with_c.row_table import KINDS, get_kernel_dtype
 from byzflow.gram import Floats, Gram, dot, matvec
 from byzflow.layout import Flat, create_on_cpu

@@ -10,10 +10,15 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.engine.passes.with_triton import cuda
+from byzflow.engine.passes.interface import (
+    compute_gram_diagonal,
+    compute_inner_products,
+    materialize_rows,
+    reduce_columns,
+)
 from byzflow.engine.passes.with_c import kernels
+from byzflow.engine.passes.with_triton import cuda
 from byzflow.engine.run import plan
-from byzflow.engine.passes.interface import compute_gram_diagonal, compute_inner_products, materialize_rows, reduce_columns
 from byzflow.errors import ByzflowError, NonFiniteRows
 from byzflow.gram import Gram
 from byzflow.ranks import build_sorting_network, make_median_rule

@@ -6,8 +6,13 @@ import torch
 
 import byzflow
 from byzflow.common.arrays.flat_arrays import FlatArrays
+from byzflow.engine.passes.interface import (
+    compute_gram_diagonal,
+    compute_inner_products,
+    materialize_rows,
+    reduce_columns,
+)
 from byzflow.engine.passes.with_c import kernels
-from byzflow.engine.passes.interface import compute_gram_diagonal, compute_inner_products, materialize_rows, reduce_columns
 from byzflow.engine.passes.with_c.row_table import iter_row_tables
 from byzflow.errors import RowsError
 from byzflow.ranks import make_median_rule

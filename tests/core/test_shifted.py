@@ -8,8 +8,8 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.engine.passes.with_c import kernels
 from byzflow.engine.passes.interface import compute_inner_products, materialize_rows
+from byzflow.engine.passes.with_c import kernels
 from byzflow.errors import RowsError
 from byzflow.layout import Span
 from byzflow.rows import Mixed, Rows, Shifted

@@ -9,7 +9,7 @@ import torch
 from click.testing import CliRunner
 
 from byzflow.cli import doctor_device, group
-from byzflow.engine import cuda
+from byzflow.engine.passes.with_triton import cuda
 from tests.second_device import DEVICE, SIMULATED_DEVICE
 from tests.tiers import weekly_case
 

@@ -5,7 +5,7 @@ import torch
 
 import byzflow
 from byzflow.aggregation.participation import aggregate_round
-from byzflow.engine.sketch import Sketch
+from byzflow.engine.passes.sketch import Sketch
 from byzflow.rows import Rows
 from tests.devices.operator_checks import (
     TORCH_SETTINGS,

@@ -9,8 +9,8 @@ import torch
 import byzflow
 from byzflow import ledger
 from byzflow.aggregation.participation import aggregate_round
-from byzflow.engine import tile_math
-from byzflow.engine.row_audit import measure_distances
+from byzflow.engine.passes.with_torch import tiling
+from byzflow.engine.run.row_audit import measure_distances
 from byzflow.errors import ByzflowError, ExtraError
 from byzflow.gram import Gram
 from byzflow.layout import supports_float64
@@ -123,7 +123,7 @@ def test_stacks(spec, setting):
 
 @pytest.mark.parametrize("spec", [*CHAINS, "median", "nnm", "aksel", "cge", "min_max"])
 def test_tiles_may_cut_leaves_of_several_dtypes(spec, monkeypatch):
-    monkeypatch.setattr(tile_math, "TILE_ELEMENTS", 1)
+    monkeypatch.setattr(tiling, "TILE_ELEMENTS", 1)
     dtypes = {"a": torch.float32, "b": torch.bfloat16, "c": torch.float32, "d": torch.bfloat16}
     rows = [
         {name: part.to(dtype) for (name, dtype), part in zip(dtypes.items(), row.split([70, 9, 61, 60]), strict=True)}

@@ -6,7 +6,7 @@ import torch
 
 import byzflow
 from byzflow.aggregation.monitor.sample import sample_updates
-from byzflow.engine import tile_math
+from byzflow.engine.passes.with_torch import tiling
 from byzflow.rows import FLOAT_DTYPES
 from tests.devices.operator_checks import draw_normal_tensor, to_device
 
@@ -32,7 +32,7 @@ def make_models(dtype):
 @pytest.mark.parametrize("dtype", FLOAT_DTYPES)
 def test_a_round_agrees_with_the_cpu(dtype, has_small_tiles, monkeypatch):
     if has_small_tiles:  # some lie within one array, and some cover several
-        monkeypatch.setattr(tile_math, "TILE_ELEMENTS", 256)
+        monkeypatch.setattr(tiling, "TILE_ELEMENTS", 256)
     expected, actual = (
         byzflow.RobustServer().aggregate(dict(enumerate(models)), start=start)
         for start, *models in (make_models(dtype), to_device(make_models(dtype)))

@@ -44,7 +44,7 @@ def test_without_the_audit_nothing_is_computed_for_it(monkeypatch: pytest.Monkey
     def fail_if_called(*_: object) -> None:
         raise AssertionError("computed for an audit")
 
-    monkeypatch.setattr("byzflow.engine.execute.compute_row_weights", fail_if_called)
+    monkeypatch.setattr("byzflow.engine.run.execute.compute_row_weights", fail_if_called)
     monkeypatch.setattr("byzflow_flower.robust.replies.parts.measure_distances", fail_if_called)
     with pytest.raises(AssertionError, match="for an audit"):
         run_strategy(Robust(FedAvg(), "median", f=2), make_grid(), 1)

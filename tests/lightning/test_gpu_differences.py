@@ -6,7 +6,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from byzflow.engine import cuda
+from byzflow.engine.passes.with_triton import cuda
 from byzflow_lightning import RobustReducer
 from tests.lightning.shared_ranks import call_on_ranks
 

@@ -5,7 +5,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.engine.stack import StackResult, Vectors, run_stack
+from byzflow.engine.run.stack import StackResult, Vectors, run_stack
 from byzflow.operators import Operator
 
 

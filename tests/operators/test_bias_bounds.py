@@ -7,7 +7,7 @@ import pytest
 
 from byzflow.aggregation.bias_test import BIAS, BiasTest, measure_bias
 from byzflow.aggregation.sender_history import COLUMNS, FAULTY_STEPS
-from byzflow.engine.sketch import SKETCH
+from byzflow.engine.passes.sketch import SKETCH
 
 
 def add_step(test, sketches, f=1, included=None, shares=None):

@@ -7,7 +7,8 @@ from hypothesis import strategies as st
 
 import byzflow
 from byzflow.aggregation.participation import aggregate_round
-from byzflow.engine import kernels, model_clamping
+from byzflow.engine import model_clamping
+from byzflow.engine.passes.with_c import kernels
 from byzflow.errors import ExtraError, SpecError
 from tests.operators.adam_updates import concentrate_first_update, draw_adam_updates
 from tests.operators.stacks import run_problems

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 import byzflow
 from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
-from byzflow.engine import kernels
 from byzflow.engine.clamping import unmix_selected_rows
+from byzflow.engine.passes.with_c import kernels
 from byzflow.errors import ExtraError, SpecError
 from byzflow.rows import Mixed, Rows, Shifted
 from tests.operators.adam_updates import MODEL_SIZE, concentrate_first_update, draw_adam_updates

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 import byzflow
-from byzflow.engine import kernels
+from byzflow.engine.passes.with_c import kernels
 from byzflow.errors import NotEnoughSenders
 from byzflow.gram import Gram
 from byzflow.operators import CoordinateWise, Mixing, Operator, PreAggregator, RowsOperator, Step, faults

@@ -13,8 +13,10 @@ import torch
 from torch import Tensor
 
 import byzflow
-from byzflow.engine import kernels, row_table, spectrum, tile_math
-from byzflow.engine.passes import compute_inner_products
+from byzflow.engine import spectrum
+from byzflow.engine.passes.interface import compute_inner_products
+from byzflow.engine.passes.with_c import kernels, row_table
+from byzflow.engine.passes.with_torch import tiling
 from byzflow.errors import ExtraError, LimitExceeded, NotEnoughSenders, RowsError, SpecError, UnknownOperator
 from byzflow.gram import Gram
 from byzflow.operators import Attack, Chain, Mixing, Operator, get_extra_names
@@ -123,7 +125,7 @@ def test_a_row_that_is_not_finite_never_wins(
         serial = byzflow.aggregate(spec, bad, f=1)
         with monkeypatch.context() as small, ThreadPoolExecutor(3) as pool:
             small.setattr(row_table, "TILE_ELEMENTS", 1)
-            small.setattr(tile_math, "TILE_ELEMENTS", 1)
+            small.setattr(tiling, "TILE_ELEMENTS", 1)
             calls = [pool.submit(byzflow.aggregate, spec, bad, 1) for _ in range(4)]
             for call in calls:
                 torch.testing.assert_close(call.result(), serial)
@@ -267,7 +269,7 @@ def test_the_median_of_an_even_number_is_the_midpoint_on_every_path(
     torch.testing.assert_close(byzflow.aggregate("median", rows.float()), expected.float())
     torch.testing.assert_close(byzflow.aggregate("median", torch.cat([rows, rows[:1] * torch.nan])), expected)
     monkeypatch.setattr(row_table, "TILE_ELEMENTS", 1)
-    monkeypatch.setattr(tile_math, "TILE_ELEMENTS", 1)
+    monkeypatch.setattr(tiling, "TILE_ELEMENTS", 1)
     torch.testing.assert_close(byzflow.aggregate("median", rows[:, :1000]), expected[:1000])
 
 

@@ -7,7 +7,7 @@ import torch
 import byzflow
 from byzflow.aggregation.memory.exclusion import list_exclusions
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
-from byzflow.engine import kernels
+from byzflow.engine.passes.with_c import kernels
 from byzflow.errors import ExtraError, RowsError
 from byzflow.rows import Shifted
 from tests.tiers import weekly_case

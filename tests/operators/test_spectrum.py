@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 import byzflow
-from byzflow.engine import kernels
+from byzflow.engine.passes.with_c import kernels
 from byzflow.gram import Gram
 from byzflow.passes import compute_inner_products, find_principal_component
 from byzflow.rows import Rows

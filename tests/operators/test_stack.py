@@ -9,7 +9,8 @@ import torch
 from torch import Tensor
 
 import byzflow
-from byzflow.engine import kernels, stack
+from byzflow.engine.passes.with_c import kernels
+from byzflow.engine.run import stack
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Operator, PreAggregator
 from byzflow.registry.plugins import Entry

@@ -9,7 +9,7 @@ import sys
 import torch
 
 import byzflow
-from byzflow.engine import kernels
+from byzflow.engine.passes.with_c import kernels
 
 AGGREGATORS = (
     "mean",

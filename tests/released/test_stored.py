@@ -17,7 +17,7 @@ import pytest
 from click.testing import CliRunner
 
 from byzflow.cli import group
-from byzflow.engine.kernels import SUM_ORDER
+from byzflow.engine.passes.with_c.kernels import SUM_ORDER
 from byzflow.experiments.identity import hash_module_source
 from tests.preloaded import LIGHTNING, preloaded_python
 from tests.released.archives import (

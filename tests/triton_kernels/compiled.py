@@ -10,7 +10,7 @@ from unittest import mock
 
 import torch
 
-from byzflow.engine import cuda
+from byzflow.engine.passes.with_triton import cuda
 from byzflow.ranks import ClampedMean, RankMean
 from byzflow.rows import Rows
 from tests.triton_kernels import FOLDER
@@ -50,7 +50,7 @@ def build_kernels(capability, dtype, n, rule=None):
     import triton
     from triton.backends.compiler import GPUTarget
 
-    from byzflow.engine import cuda_kernel
+    from byzflow.engine.passes.with_triton import cuda_kernel
 
     def compile_and_report_kernel(name, grid, like, *args, **constants):
         kernel, constants = getattr(cuda_kernel, name), constants | {"LIKE": triton.language.dtype(TYPE_NAMES[dtype])}

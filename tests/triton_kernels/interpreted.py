@@ -7,9 +7,9 @@ import torch
 
 import byzflow
 from benchmarks.speed.device_work import count_call
-from byzflow.engine import cuda
-from byzflow.engine.kernels import use_sum_order
-from byzflow.engine.passes import compute_inner_products
+from byzflow.engine.passes.interface import compute_inner_products
+from byzflow.engine.passes.with_c.kernels import use_sum_order
+from byzflow.engine.passes.with_triton import cuda
 from byzflow.errors import KernelFallback
 from byzflow.gram import Gram
 from byzflow.rows import FLOAT_DTYPES, Rows, Shifted

@@ -8,7 +8,7 @@ from unittest import mock
 import numpy as np
 import torch
 
-from byzflow.engine import cuda
+from byzflow.engine.passes.with_triton import cuda
 from tests.second_device import SIMULATED_DEVICE, work
 from tests.second_device.device import SECOND, alias_on_host, is_on_device
 from tests.triton_kernels import FOLDER

@@ -12,10 +12,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.engine.passes.with_c import kernels
 from byzflow.engine.host_copies import copy_rows_to_host, move_tensors, needs_host_copy
+from byzflow.engine.passes.with_c import kernels
 from byzflow.engine.passes.with_c.row_table import KINDS, RowTable, get_kernel_dtype, iter_row_tables, pack_addresses
-from byzflow.engine.passes.with_torch.tiling import add_inner_products, apply_columns, choose_tile_width, find_nonfinite_rows
+from byzflow.engine.passes.with_torch.tiling import (
+    add_inner_products,
+    apply_columns,
+    choose_tile_width,
+    find_nonfinite_rows,
+)
 from byzflow.layout import CPU, Flat, create_on_cpu
 from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Mixed, Shifted, clamp_to_float64

@@ -32,11 +32,11 @@ from byzflow.engine.passes.interface import (
     materialize_rows,
     reduce_columns,
 )
-from byzflow.engine.result import Aggregation, FrozenArrays, renumber_frozen
-from byzflow.engine.run.row_audit import compute_row_weights
-from byzflow.engine.rows_stage import run_rows_operator
-from byzflow.engine.screening import ScreenedMixing, screen_updates
 from byzflow.engine.passes.sketch import SKETCH, Sketch, sum_with_sketch
+from byzflow.engine.result import Aggregation, FrozenArrays, renumber_frozen
+from byzflow.engine.rows_stage import run_rows_operator
+from byzflow.engine.run.row_audit import compute_row_weights
+from byzflow.engine.screening import ScreenedMixing, screen_updates
 from byzflow.engine.walk import OPENED_STATE, RowsChainMixer, compute_stage_weights, has_state, needs_norms_at_most
 from byzflow.errors import ByzflowError, ContractError, ExtraError, NeedsWholeRows, NonFiniteRows
 from byzflow.gram import Floats, Gram

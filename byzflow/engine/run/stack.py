@@ -17,15 +17,15 @@ from torch import Tensor
 
 from byzflow.common.arrays.flat_arrays import check_storage
 from byzflow.common.arrays.numerics import is_finite
-from byzflow.engine.passes.with_c import kernels
 from byzflow.engine.declared_state import STATE, get_declared_state
 from byzflow.engine.extras import get_per_row_extras
 from byzflow.engine.host_copies import move_tensors, needs_host_copy
 from byzflow.engine.model_clamping import mix_clamped_stack
 from byzflow.engine.passes.interface import compute_columns
+from byzflow.engine.passes.with_c import kernels
 from byzflow.engine.passes.with_c.row_table import KINDS, make_vector_table, pack_addresses
-from byzflow.engine.screening import ScreenedMixing, screen_model_stack
 from byzflow.engine.passes.with_torch.tiling import find_nonfinite_rows
+from byzflow.engine.screening import ScreenedMixing, screen_model_stack
 from byzflow.engine.walk import ChainMixer, compute_stage_weights, has_state, needs_norms_at_most
 from byzflow.errors import ByzflowError, RowsError, SpecError
 from byzflow.gram import Floats, Gram

@@ -11,7 +11,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.engine.passes.with_triton import cuda
 from byzflow.engine.device_tiles import (
     allocate_answers,
     group_leaves,
@@ -21,7 +20,13 @@ from byzflow.engine.device_tiles import (
     read_rows,
     read_spans,
 )
-from byzflow.engine.passes.with_torch.tiling import add_inner_products, apply_columns, choose_tile_width, find_nonfinite_rows
+from byzflow.engine.passes.with_torch.tiling import (
+    add_inner_products,
+    apply_columns,
+    choose_tile_width,
+    find_nonfinite_rows,
+)
+from byzflow.engine.passes.with_triton import cuda
 from byzflow.layout import Flat, Span, send_to_device
 from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Lines, Mixed, Rows, clamp_to_float64
