@@ -16,9 +16,9 @@ from byzflow.aggregation.rules.rank_checks import (
     list_undeclared_keys,
     reads_layers,
 )
+from byzflow.attackers.job_attack import check_app_can_poison, resolve_attack, try_attack
 from byzflow.engine.walk import has_state
 from byzflow.errors import NeedsWholeRows, SpecError, sanitize_line
-from byzflow.learning.attacks.job_attack import check_app_can_poison, resolve_attack, try_attack
 from byzflow.operators import Attack, Chain, Operator, PreAggregator
 from byzflow.peers.attacked_peer import resolve_peer_attack
 from byzflow.peers.mixer import MixOptions, make_mixer

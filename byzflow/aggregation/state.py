@@ -196,7 +196,7 @@ def read_state_file(path: Path) -> dict[str, Any]:
     except (OSError, SafetensorError) as error:
         raise CheckpointError(f"{path} is not a checkpoint: {error}") from None
     if not meta and any(SEPARATOR in name for name in tensors):
-        from byzflow.upgrade.checkpoints import decode_bare_tensors
+        from byzflow.checkpoints.upgrade import decode_bare_tensors
 
         with as_checkpoint_error(path):
             return decode_bare_tensors(tensors)
@@ -320,7 +320,7 @@ def _decode_tree(value: Any, tensors: Mapping[str, Tensor]) -> Any:
         case {"$nodes": [*nodes], "column": column}:
             return ByNode(zip(nodes, _decode_column(column, tensors), strict=True))
         case {"$nodes": _}:
-            from byzflow.upgrade.checkpoints import decode_table
+            from byzflow.checkpoints.upgrade import decode_table
 
             return decode_table(value, lambda child: _decode_tree(child, tensors))
         case dict():

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.aggregation.state import as_checkpoint_error, has_checkpoint, load_state, read_state_file, save_state
+from byzflow.aggregation.upgrade.servers import infer_trained_more
 from byzflow.checkpoints.exclusions import EXCLUDED, describe_exclusions
 from byzflow.checkpoints.global_model import GLOBAL_MODEL_FILE, encode_global_model
 from byzflow.checkpoints.history_file import EARLIER, get_history_path
@@ -31,7 +32,6 @@ from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import link_or_copy, replace_file
 from byzflow.common.system import sync_folder
 from byzflow.errors import CheckpointError, NotWritten
-from byzflow.upgrade.servers import infer_trained_more
 from byzflow.verdicts.suspect_history import SuspectHistory
 
 Erase = Callable[[dict[str, Any]], bool]

@@ -141,7 +141,7 @@ class RunFolder:
 
     def _keep_earlier_checkpoint(self) -> None:
         """Give the checkpoint of an earlier run a second name. Flower has none, since it always resumes."""
-        from byzflow.upgrade.checkpoints import upgrade_checkpoint
+        from byzflow.checkpoints.upgrade import upgrade_checkpoint
 
         file = self.file
         if not files.has_checkpoint(file):
@@ -228,7 +228,7 @@ def read_suspect_history(saved: Mapping[str, Any]) -> SuspectHistory | None:
 
 def read_exclusions(saved: Mapping[str, Any]) -> dict[str, str]:
     """Return the result of `describe_exclusions` in a checkpoint."""
-    from byzflow.upgrade.servers import infer_exclusions
+    from byzflow.aggregation.upgrade.servers import infer_exclusions
 
     return dict(saved[EXCLUDED]) if EXCLUDED in saved else dict.fromkeys(infer_exclusions(saved), "")
 

@@ -25,11 +25,11 @@ from byzflow import __version__
 from byzflow.api import aggregate
 from byzflow.cli.doctor_check import Absent, Check, WrongResult, describe_error, run_check
 from byzflow.common.devices import CPU, choose_device, describe_device, list_gpus
+from byzflow.common.randomness import seed_global_rngs
 from byzflow.engine.passes.with_triton import cuda
 from byzflow.errors import SpecError
 from byzflow.federation import AttackNode, Federation, LearnerNode
 from byzflow.layout import supports_float64
-from byzflow.learning.randomness import seed_global_rngs
 from byzflow.operators import Operator
 from byzflow.parameters import list_parameters
 from byzflow.registry.plugins import installed

@@ -15,12 +15,12 @@ from byzflow.checkpoints import run_folder
 from byzflow.checkpoints.outputs import read_outputs
 from byzflow.checkpoints.rewind import Erase, find_run_checkpoints, has_privacy, rewind_run
 from byzflow.checkpoints.run_folder import FEDERATION_FILE, FLOWER_FILE, NOTES, list_kept_rounds
+from byzflow.checkpoints.upgrade import add_earlier_members, rebuild_suspect_history
 from byzflow.cli.footprint import Footprint, select_nodes
-from byzflow.cli.outputs import print_note
+from byzflow.cli.runtime.outputs import print_note
 from byzflow.common.text.json_text import json_text
 from byzflow.common.text.terminal import quote_argument
 from byzflow.errors import ByzflowError, CheckpointError, sanitize_line
-from byzflow.upgrade.checkpoints import add_earlier_members, rebuild_suspect_history
 from byzflow.verdicts.files import RunFile
 from byzflow.verdicts.recovery import describe_rollback, format_exclusion
 from byzflow.verdicts.rounds import FLOWER, NODE

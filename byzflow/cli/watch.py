@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from byzflow.cli.outputs import print_note
+from byzflow.cli.runtime.outputs import print_note
 from byzflow.common.text.json_text import json_text
 from byzflow.errors import ByzflowError, sanitize_line
 

@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from byzflow.aggregation.declared_sizes import check_sizes
+from byzflow.common.randomness import derive_seed, seed_global_rngs
 from byzflow.config.config import Config
 from byzflow.config.data import SERVER, VALIDATION, Pair, load_with_holdouts
 from byzflow.config.inputs import find_moments, make_augmentation, standardize_data
@@ -39,7 +40,6 @@ from byzflow.learning.datasets import Split, get_people, list_site_files
 from byzflow.learning.description.schema import join_words
 from byzflow.learning.models import draw_normal_parameters, make_model
 from byzflow.learning.partitions import OPTIONS, OWN, partition, partition_by_groups
-from byzflow.learning.randomness import derive_seed, seed_global_rngs
 from byzflow.learning.samples import MIN_ROWS
 from byzflow.learning.splits.person_split import hold_out_people
 from byzflow.learning.steps.placement import get_module_device, move_batch

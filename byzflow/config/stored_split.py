@@ -85,7 +85,7 @@ def _keep_test_files(config: Config, stored: Mapping[str, str]) -> Config:
 
 def resolve_split_settings(config: Config, table: Mapping[str, Any]) -> dict[str, Any]:
     """Return the table `data` for the id of a sweep's run, with `split` and `test_files` only if they matter."""
-    from byzflow.upgrade.people import holds_out_recognized_people
+    from byzflow.config.upgrade.people import holds_out_recognized_people
 
     settings = dict(table)
     if config.data.person is None:  # only stored runs lack it

@@ -8,9 +8,9 @@ from textwrap import fill
 from typing import TYPE_CHECKING, Any
 
 from byzflow.errors import ByzflowError
-from byzflow.experiments.page import choose_line_style, format_axis_label, group_into_panels
 from byzflow.experiments.report import Table, compute_value_range
-from byzflow.experiments.style import has_unit, pick_colours
+from byzflow.pages.style import has_unit, pick_colours
+from byzflow.pages.sweep_page import choose_line_style, format_axis_label, group_into_panels
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

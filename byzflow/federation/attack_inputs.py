@@ -28,7 +28,7 @@ from byzflow.aggregation.attack_extras import (
 )
 from byzflow.aggregation.rules.stages import list_inner_operators
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
-from byzflow.learning.attacks.descent import DescentProbe
+from byzflow.attackers.descent import DescentProbe
 from byzflow.learning.learner import Learner
 from byzflow.operators import Attack, takes_round_start
 from byzflow.poisoning import LocalAttack

@@ -6,8 +6,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from byzflow.common.randomness import derive_global_rngs, derive_seed, make_generator, randomize_generator
 from byzflow.errors import DataError
-from byzflow.learning.randomness import derive_global_rngs, derive_seed, make_generator, randomize_generator
 
 
 class TensorBatches:

@@ -12,6 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.common.randomness import seed_global_rngs
 from byzflow.common.type_hints import read_signature
 from byzflow.errors import DataError, SpecError, suggest_names
 from byzflow.layout import create_on_cpu
@@ -25,7 +26,6 @@ from byzflow.learning.image_files import (
     read_emnist,
     read_mnist,
 )
-from byzflow.learning.randomness import seed_global_rngs
 from byzflow.learning.samples import MAX_CLASSES
 
 MAX_NUMBERS = 2**30

@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import nn
 
+from byzflow.common.randomness import seed_global_rngs
 from byzflow.errors import ModelError, SpecError, suggest_names
 from byzflow.layout import create_on_cpu
 from byzflow.learning.linear_solver import LINEAR
 from byzflow.learning.own_layers import ChannelsLast, PaddedShortcut, Residual
-from byzflow.learning.randomness import seed_global_rngs
 from byzflow.operators import seeded
 
 

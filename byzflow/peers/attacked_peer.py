@@ -10,9 +10,7 @@ from torch import Tensor, nn
 
 from byzflow.aggregation.arrays.layers import join_layers
 from byzflow.aggregation.attack_extras import AttackInputs, describe_dropped_nan, warn_of_mirrored_sign
-from byzflow.common.arrays.numerics import is_finite
-from byzflow.errors import NonFiniteRows, NotEnoughSenders, SpecError
-from byzflow.learning.attacks.job_attack import (
+from byzflow.attackers.job_attack import (
     Row,
     add_local_inputs,
     get_wanted_class,
@@ -21,6 +19,8 @@ from byzflow.learning.attacks.job_attack import (
     run_attack_by_sender,
     try_attack,
 )
+from byzflow.common.arrays.numerics import is_finite
+from byzflow.errors import NonFiniteRows, NotEnoughSenders, SpecError
 from byzflow.operators import Attack, Operator
 from byzflow.peers.gossip_peer import GossipPeer
 from byzflow.peers.loop_peer import LoopPeer

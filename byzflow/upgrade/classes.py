@@ -1,7 +1,9 @@
 """The tables for pickles of the core, of the plugins and of `byzflow_compat`. A row stays for good."""
 
-from byzflow.upgrade import audits, objects, receivers
+from byzflow.aggregation.upgrade import receivers
+from byzflow.upgrade import objects
 from byzflow.upgrade.states import REMOVED, Converter, make_converter
+from byzflow.verdicts import upgrade
 
 MODULES = {
     "byzflow.actors.hub": "byzflow.transport.hub",
@@ -115,7 +117,7 @@ CLASSES = {
     "byzflow_compat.previous.LogMetrics": "byzflow.upgrade.objects.LogMetrics",
 }
 CONVERTERS: dict[str, Converter] = {
-    **audits.CONVERTERS,
+    **upgrade.CONVERTERS,
     "byzflow.actors.mailbox.Mailbox": objects.convert_mailbox,
     "byzflow.actors.mailbox.Message": make_converter({"message_type": "type", "payload": "value"}),
     "byzflow.aggregation.theory.Theory": make_converter({"spec": "aggregator"}),

@@ -9,8 +9,8 @@ from typing import Any
 from byzflow.records.record import RoundRecord
 from byzflow.records.round_audit import RoundAudit, list_participants
 from byzflow.records.tables import share_tables
-from byzflow.upgrade.audits import upgrade_round
 from byzflow.verdicts.rounds import CLIENT_ERROR, FIELDS_WITH_NAMES, FLOWER, NODE, Round, name_node
+from byzflow.verdicts.upgrade import upgrade_round
 
 SHARED_FIELDS = ("sizes", "suspects", "unusual", "abandoned", "kept_folder", "time", "trusted", "validation", "basis")
 RECORD_FIELDS = ("rejected", "problem", "metrics", "seconds", "solver", "sites")

@@ -9,7 +9,6 @@ from typing import Any
 from byzflow.common.text.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow.records.tables import SharedTable
-from byzflow.upgrade.audits import upgrade_entry
 from byzflow.verdicts import costs, protection
 from byzflow.verdicts.evaluations import find_score_gaps, list_site_scores
 from byzflow.verdicts.evidence import infer_source, is_credible
@@ -36,6 +35,7 @@ from byzflow.verdicts.recovery import describe_recovery
 from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, NODE, Round, apply_latest_names
 from byzflow.verdicts.suspect_history import MIN_MARGIN_ROUNDS, SuspectHistory
 from byzflow.verdicts.training import judge_training
+from byzflow.verdicts.upgrade import upgrade_entry
 
 MAX_LINES = 10
 MAX_LINE_CHARS = 600

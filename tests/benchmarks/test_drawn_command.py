@@ -11,7 +11,7 @@ from byzflow.benchmark.drawn.cases import NO_ATTACK, ONE_TOO_MANY, SEARCHES
 from byzflow.benchmark.drawn.results import KNOWN_SEED
 from byzflow.benchmark.drawn.runner import Figures
 from byzflow.benchmark.drawn.tasks import draw_task, draw_tasks
-from byzflow.cli.benchmark import command
+from byzflow.cli.runtime.benchmark import command
 from byzflow.errors import ByzflowError
 from byzflow.experiments.store import Store
 from byzflow.registry.auto import ADVISED
@@ -61,7 +61,7 @@ def benchmark_drawn_tasks(*arguments, tasks="2"):
 def test_without_tasks_it_measures_all_drawn_ones_with_a_servers_auto(stubbed_training_calls, monkeypatch):
     planned = []
     monkeypatch.setattr(
-        "byzflow.cli.benchmark._Trainer.add_cells", lambda _, known, cells, repeated: planned.extend(cells)
+        "byzflow.cli.runtime.benchmark._Trainer.add_cells", lambda _, known, cells, repeated: planned.extend(cells)
     )
     monkeypatch.setattr("byzflow.benchmark.cells.find_missing_data", lambda names: {})
     assert invoke_benchmark("auto", "--again", "--json").exit_code == 0

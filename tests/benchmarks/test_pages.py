@@ -9,7 +9,7 @@ from benchmarks.accuracy import aggregators
 from benchmarks.accuracy.aggregators import PAGES, TASKS, drawn
 from byzflow.benchmark.drawn.runner import run_cell
 from byzflow.benchmark.drawn.tasks import draw_tasks
-from byzflow.cli.benchmark import command
+from byzflow.cli.runtime.benchmark import command
 
 
 @pytest.mark.medium

@@ -15,7 +15,7 @@ from byzflow.errors import SpecError
 from byzflow.experiments.plan import read_plan
 from byzflow.experiments.report import build_tables
 from byzflow.experiments.trainer import train
-from byzflow.upgrade.sweeps import find_earlier_translation
+from byzflow.experiments.upgrade import find_earlier_translation
 from byzflow_compat import byzfl
 from tests.config.images import write_mnist
 

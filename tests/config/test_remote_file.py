@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from byzflow.cli.node import command
+from byzflow.cli.runtime.node import command
 from byzflow.config import config, schemas
 from byzflow.config.deployment import deploy
 from byzflow.errors import ByzflowError, SpecError

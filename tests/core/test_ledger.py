@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 import byzflow
 from byzflow.aggregation.participation import aggregate_round
-from byzflow.cli.ledger import command
+from byzflow.cli.runtime.ledger import command
 from byzflow.engine.passes.with_c import kernels
 from byzflow.errors import ByzflowError
 from byzflow.ledger import Entry, Fault, Ledger, array_from_bytes, array_to_bytes, check, hash_array, read_entries

@@ -40,7 +40,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow.peers.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink
     "byzflow.peers.network.tcp": {"_close_after_delivery"},
     "byzflow.common.blocking": {"_enter_task", "_leave_task", "_set_running_loop"},  # in asyncio's `__all__`
-    "byzflow.cli.node": {"_format_line"},  # of a RoundReport
+    "byzflow.cli.runtime.node": {"_format_line"},  # of a RoundReport
     "byzflow.graph.scheduler": {"_get_pool_advice", "_may_use_pool"},  # of byzflow's steps
     "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
     "byzflow_flower.robust.waits.stragglers": {"_deliver_to_workers", "_get_attack_state"},  # of byzflow's grids

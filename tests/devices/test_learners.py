@@ -10,12 +10,12 @@ from torch import nn
 from torch.nn.utils.rnn import pack_sequence
 from torch.utils.data import DataLoader, TensorDataset
 
+from byzflow.common.randomness import seed_global_rngs
 from byzflow.errors import ModelError, SpecError
 from byzflow.federation import Federation, LearnerNode
 from byzflow.learning import load, make_model, partition
 from byzflow.learning.datasets import Split
 from byzflow.learning.learner import Learner
-from byzflow.learning.randomness import seed_global_rngs
 from byzflow.learning.steps.placement import move_batch
 from byzflow.learning.task import Task
 from tests.devices.cpu_comparison import GPU, LstmClassifier, assert_close, needs_simulation, refuse_float64

@@ -16,8 +16,8 @@ from byzflow.config.resolved import Resolved
 from byzflow.experiments import trainer
 from byzflow.experiments.plan import Plan, read_plan
 from byzflow.experiments.store import Result, Store
+from byzflow.experiments.upgrade import apply_early_exchange, list_stored_ids, match_early_exchange
 from byzflow.learning import load, make_model
-from byzflow.upgrade.sweeps import apply_early_exchange, list_stored_ids, match_early_exchange
 
 SWEEP = """
 federation.rounds = 1

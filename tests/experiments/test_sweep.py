@@ -20,7 +20,7 @@ from click.testing import CliRunner
 
 from benchmarks.accuracy.presets import find_preset_tables, list_pages, written
 from byzflow.cli import group
-from byzflow.cli.sweep import show_progress
+from byzflow.cli.runtime.sweep import show_progress
 from byzflow.config.config import Config, Section, TrainingSection, parse_config
 from byzflow.config.typed_file import convert_to_struct
 from byzflow.errors import SpecError
@@ -573,7 +573,7 @@ def test_figures_name_their_numbers_and_show_curves(sweep_file: Path) -> None:
 @pytest.mark.medium
 def test_a_log_shows_progress_before_any_run_ends(sweep_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "12 of 12 runs ended" in invoke_sweep(sweep_file).stderr
-    monkeypatch.setattr("byzflow.cli.sweep.FIRST_PAUSE_S", 0.01)
+    monkeypatch.setattr("byzflow.cli.runtime.sweep.FIRST_PAUSE_S", 0.01)
     lines: Queue[str] = Queue()
     with show_progress(3, lines.put):
         assert lines.get(timeout=60).startswith("0 of 3 runs ended after")

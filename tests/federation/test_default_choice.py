@@ -13,6 +13,7 @@ from flwr.serverapp.strategy import FedAvg
 import byzflow
 from byzflow.aggregation.rules.choice import Group, choose_aggregator
 from byzflow.aggregation.state import load_state
+from byzflow.aggregation.upgrade.rules import can_follow
 from byzflow.cli import group
 from byzflow.config import config
 from byzflow.config.build import build_federation
@@ -21,7 +22,6 @@ from byzflow.config.resolved import Resolved
 from byzflow.errors import RowsError, SpecError, TooFewClients
 from byzflow.experiments.plan import read_plan
 from byzflow.registry.auto import ADVISED
-from byzflow.upgrade.rules import can_follow
 from byzflow_flower import Robust
 from tests.federation.linear_learners import make_linear_learners
 from tests.federation.loopback_nodes import make_config, make_deployment

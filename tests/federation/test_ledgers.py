@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from byzflow.cli.ledger import check_ledgers
+from byzflow.cli.runtime.ledger import check_ledgers
 from byzflow.errors import FederationError
 from byzflow.federation.federation import Federation
 from byzflow.federation.nodes import AttackNode

@@ -16,9 +16,9 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from byzflow.cli import Commands, group
-from byzflow.cli.ledger import check_ledgers
-from byzflow.cli.run import command
 from byzflow.cli.run_view import draw_sparkline, render_live_view
+from byzflow.cli.runtime.ledger import check_ledgers
+from byzflow.cli.runtime.run import command
 from byzflow.config import config, schemas
 from byzflow.federation.nodes import AttackNode
 from byzflow.verdicts.conversion import convert_run

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from byzflow.cli.run_summary import summarize_run
+from byzflow.cli.runtime.run_summary import summarize_run
 from byzflow.errors import SpecError
 from byzflow.federation.round_report import History, RoundFile, RoundReport, flatten_report
 from tests.config.schema_configs import make_schema_config

@@ -15,7 +15,6 @@ from click.testing import CliRunner
 
 from byzflow import Federation, LearnerNode
 from byzflow.cli import group
-from byzflow.experiments.run_page import render_run_page
 from byzflow.federation.processes.process_roles import Server, Worker
 from byzflow.federation.round_report import RoundFile, RoundReport
 from byzflow.federation.site_metrics import (
@@ -24,6 +23,7 @@ from byzflow.federation.site_metrics import (
     encode_metrics,
     summarize_sites,
 )
+from byzflow.pages.run_page import render_run_page
 from byzflow.peers.network.messages import SERVER
 from tests.federation.remote_runs import free_port, make_deployment_from_settings, make_star_settings
 

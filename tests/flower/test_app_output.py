@@ -12,7 +12,7 @@ from flwr.server import strategy as older
 from flwr.serverapp.strategy import FedAvg
 
 import byzflow
-from byzflow.experiments.run_page import render_run_page
+from byzflow.pages.run_page import render_run_page
 from byzflow.verdicts.files import RunFile
 from byzflow_flower import LocalGrid, Robust, RoundAudit, legacy
 from tests.flower.audit_files import read_audits

@@ -15,7 +15,7 @@ from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 import byzflow
 from byzflow.cli import group
-from byzflow.experiments.run_page import render_run_page
+from byzflow.pages.run_page import render_run_page
 from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import judge_rounds, needs_attention
 from byzflow_flower import GossipStrategy, LocalGrid, Rejection, Robust, gossip_client

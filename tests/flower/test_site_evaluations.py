@@ -9,7 +9,7 @@ from flwr.app import Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 import byzflow
-from byzflow.experiments.run_page import render_run_page
+from byzflow.pages.run_page import render_run_page
 from byzflow.verdicts.rounds import FLOWER, Round
 from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow.verdicts.verdict import judge_rounds

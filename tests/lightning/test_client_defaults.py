@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader
 
-from byzflow.learning.randomness import randomize_global_rngs
+from byzflow.common.randomness import randomize_global_rngs
 from tests.lightning.flower_clients import (
     ArrayRecord,
     ConfigRecord,

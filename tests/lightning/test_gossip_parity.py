@@ -16,9 +16,9 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from byzflow import AttackNode, LearnerNode
 from byzflow.common.arrays.state_tree import decode_state_tree, encode_state_tree
+from byzflow.common.randomness import seed_global_rngs
 from byzflow.errors import CheckpointError, FederationError, ModelError, SpecError
 from byzflow.federation import Checkpoint, Supervision
-from byzflow.learning.randomness import seed_global_rngs
 from byzflow_lightning import GossipTraining
 from tests.lightning.model import CLASSES, FEATURES, make_blobs
 from tests.lightning.small_models import PACKAGES, make_loader, make_module, silence_lightning

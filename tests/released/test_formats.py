@@ -16,17 +16,17 @@ from safetensors.torch import save_file
 
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.state import ByNode
+from byzflow.checkpoints.upgrade import upgrade_checkpoint
 from byzflow.cli import group
 from byzflow.common.files import formats
 from byzflow.config.description_file import format_description, load_description
 from byzflow.errors import DataError, ModelError, NewerFormat
-from byzflow.experiments.run_page import render_run_page
 from byzflow.federation.round_report import RoundFile, RoundReport
 from byzflow.federation.runtime.checkpoint import Checkpoint
 from byzflow.learning.description.schema import Description
 from byzflow.learning.trained_model import load_model, read_model_file
 from byzflow.ledger import Ledger, read_entries
-from byzflow.upgrade.checkpoints import upgrade_checkpoint
+from byzflow.pages.run_page import render_run_page
 from byzflow_flower.audit.round_audit import RoundAudit
 from tests.flower.audit_files import append_audit, read_audits
 from tests.released.releases import FOLDER, import_program

@@ -16,9 +16,9 @@ from byzflow.cli import group
 from byzflow.config import config
 from byzflow.experiments import plan, trainer
 from byzflow.experiments.identity import ALWAYS_COUNTED_KEYS, RESULT_NEUTRAL_KEYS
+from byzflow.experiments.upgrade import match_for_report
 from byzflow.parameters import format_spec_value, list_parameters
 from byzflow.registry.plugins import installed
-from byzflow.upgrade.sweeps import match_for_report
 from tests.released.future_release import patch_operator_defaults, patch_training_defaults, simulate_release
 from tests.released.releases import FOLDER, RELEASES, ROOT
 

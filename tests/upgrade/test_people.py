@@ -6,7 +6,7 @@ import pytest
 
 from byzflow.config import config
 from byzflow.config.stored_split import keep_split
-from byzflow.upgrade.configs import complete_metadata
+from byzflow.config.upgrade.configs import complete_metadata
 from tests.sites.site_files import write_site_csv
 from tests.sites.site_runs import DEFAULT_KEYS
 

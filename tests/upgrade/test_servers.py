@@ -12,8 +12,8 @@ import pytest
 
 import byzflow
 from byzflow.aggregation.state import decode_state
+from byzflow.aggregation.upgrade.rules import can_follow, upgrade_spec, upgrade_state
 from byzflow.errors import CheckpointError
-from byzflow.upgrade.rules import can_follow, upgrade_spec, upgrade_state
 
 SAVED = Path(__file__).parents[1] / "data" / "inputs" / "saved_servers"
 VERSIONS = ["0.6.0", "0.7.0", "0.9.0", "0.11.0", "0.15.0"]

@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 from byzflow.cli import group
 from byzflow.experiments.plan import read_plan
 from byzflow.experiments.store import Store
-from byzflow.upgrade.sweeps import list_stored_ids
+from byzflow.experiments.upgrade import list_stored_ids
 from tests.released.releases import FOLDER, ROOT
 
 MEAN_ALONE = """

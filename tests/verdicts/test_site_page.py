@@ -7,8 +7,8 @@ import pytest
 from click.testing import CliRunner
 
 from byzflow.cli import group
-from byzflow.experiments.site_page import compute_middle_mean, render_site_page
-from byzflow.experiments.verdict_page import render_validation_loss
+from byzflow.pages.site_page import compute_middle_mean, render_site_page
+from byzflow.pages.verdict_page import render_validation_loss
 from byzflow.verdicts.evidence import Evidence, Source
 from byzflow.verdicts.rounds import Round
 from byzflow_flower import ClientLoss

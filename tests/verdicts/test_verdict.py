@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 import byzflow
 from byzflow.errors import ArgumentError
-from byzflow.experiments.verdict_page import render_verdict
+from byzflow.pages.verdict_page import render_verdict
 from byzflow.records.record import RoundRecord
 from byzflow.verdicts.conversion import convert_record
 from byzflow.verdicts.round_log import RoundLog

@@ -8,8 +8,10 @@ from typing import Any
 
 from byzflow.actors.calls import await_shielded, wait_ignoring_errors
 from byzflow.aggregation.state import as_checkpoint_error, load_state
+from byzflow.aggregation.upgrade.rules import can_follow
 from byzflow.checkpoints.lock import RunLock
 from byzflow.checkpoints.run_folder import RunFolder, Warn, WarnOnce, list_changed_settings
+from byzflow.checkpoints.upgrade import read_writer_state, upgrade_checkpoint
 from byzflow.errors import FederationError
 from byzflow.federation.round_report import History, RoundReport, restore_history
 from byzflow.federation.rounds.schedule import Run
@@ -20,8 +22,6 @@ from byzflow.federation.runtime.saved_run import Kind, SavedRun, read_solver_sta
 from byzflow.federation.runtime.stored_history import StoredHistory
 from byzflow.operators import Operator
 from byzflow.registry.policies import describe_change
-from byzflow.upgrade.checkpoints import read_writer_state, upgrade_checkpoint
-from byzflow.upgrade.rules import can_follow
 
 MODEL_WRITER, PROBES = "model_writer", "probe_rounds"
 # These only say where and how the samples are read. The digest shows whether they are others.

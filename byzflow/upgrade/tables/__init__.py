@@ -4,6 +4,6 @@
 stored model fits only the inputs that it was trained on.
 """
 
-from byzflow.upgrade.tables.data_files import load_split
+from byzflow.learning.upgrade.data_files import load_split
 
 __all__ = ["load_split"]

@@ -8,9 +8,9 @@ import click
 
 from byzflow.common.files.output_files import replace_file
 from byzflow.errors import ByzflowError
-from byzflow.experiments.page import render_repeat_section, render_sweep_page
 from byzflow.experiments.report import Cell, Mean, Style, Table
-from byzflow.experiments.verdict_page import render_verdict
+from byzflow.pages.sweep_page import render_repeat_section, render_sweep_page
+from byzflow.pages.verdict_page import render_verdict
 from byzflow_flower.cli.runs import Outcome
 from byzflow_flower.cli.table import write_verdict
 from byzflow_flower.cli.verdict import explain_names, judge_demo

@@ -23,8 +23,8 @@ from byzflow.aggregation.attack_extras import (
 )
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
+from byzflow.attackers.job_attack import check_app_can_poison
 from byzflow.errors import FederationError, SpecError
-from byzflow.learning.attacks.job_attack import check_app_can_poison
 from byzflow.poisoning import LocalAttack, PoisoningAttack
 from byzflow.registry.spec import parse_aggregator, parse_attack
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite

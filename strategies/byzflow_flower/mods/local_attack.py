@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.aggregation.attack_extras import AttackInputs, call_local_attack
-from byzflow.learning.attacks.descent import Descent, DescentProbe
+from byzflow.attackers.descent import Descent, DescentProbe
 from byzflow.poisoning import LocalAttack
 from byzflow_flower.arrays.npy import read_dtype
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite

@@ -14,8 +14,8 @@ from byzflow.aggregation.attack_extras import (
     has_memory,
 )
 from byzflow.aggregation.state import decode_state, encode_state, index_state_by_node, state_to_extras
+from byzflow.attackers.job_attack import check_app_can_poison
 from byzflow.errors import NotEnoughSenders, SpecError
-from byzflow.learning.attacks.job_attack import check_app_can_poison
 from byzflow.poisoning import LocalAttack, PoisoningAttack
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.arrays.sent_model import SentModel

@@ -17,16 +17,16 @@ from torch import Tensor
 from byzflow.aggregation.arrays.layers import split_layers
 from byzflow.aggregation.attack_extras import AttackInputs
 from byzflow.aggregation.state import state_to_extras
-from byzflow.common.arrays.numerics import is_finite
-from byzflow.errors import ByzflowError, NonFiniteRows, NotEnoughSenders, SpecError, format_error
-from byzflow.learning.attacks.descent import DescentProbe
-from byzflow.learning.attacks.job_attack import (
+from byzflow.attackers.descent import DescentProbe
+from byzflow.attackers.job_attack import (
     Row,
     add_local_inputs,
     get_wanted_class,
     run_attack_by_sender,
     try_attack,
 )
+from byzflow.common.arrays.numerics import is_finite
+from byzflow.errors import ByzflowError, NonFiniteRows, NotEnoughSenders, SpecError, format_error
 from byzflow.operators import Attack
 from byzflow_lightning.reducer.faults.fault_log import MAX_TEXT_CHARS, gather_texts
 from byzflow_lightning.reducer.robust_reducer import RobustReducer

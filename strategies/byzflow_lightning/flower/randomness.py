@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from byzflow.learning.randomness import randomize_generator, randomize_global_rngs, randomize_own_generators
+from byzflow.common.randomness import randomize_generator, randomize_global_rngs, randomize_own_generators
 from byzflow_lightning.ddp.hooks import Method, wrap_method
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.samplers import start_seeded_worker

@@ -16,9 +16,9 @@ from typing import Any
 import torch
 
 from byzflow.common.global_rngs import fork_global_rngs
+from byzflow.common.randomness import randomize_global_rngs, seed_global_rngs
 from byzflow.common.type_hints import read_signature
 from byzflow.errors import ArgumentError, SpecError
-from byzflow.learning.randomness import randomize_global_rngs, seed_global_rngs
 from byzflow.operators import seeded
 from byzflow_lightning.ddp.hooks import do_nothing
 

@@ -11,11 +11,11 @@ from torch import Tensor
 from byzflow.aggregation.attack_extras import AttackInputs, follows_clock
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.sender_history import HISTORY, declares_history
+from byzflow.attackers.job_attack import Row, add_local_inputs, run_attack
 from byzflow.common.arrays.numerics import is_finite
 from byzflow.engine.extras import PerRow
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ByzflowError, NonFiniteRows, NotEnoughSenders, SpecError
-from byzflow.learning.attacks.job_attack import Row, add_local_inputs, run_attack
 from byzflow.operators import Attack, Operator
 from byzflow_lightning.virtual_workers.step_loss import StepLoss
 

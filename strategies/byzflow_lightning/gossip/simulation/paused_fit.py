@@ -18,8 +18,8 @@ import numpy as np
 import torch
 
 from byzflow.common.devices import list_started_gpus
+from byzflow.common.randomness import seed_global_rngs
 from byzflow.errors import DataError, SpecError
-from byzflow.learning.randomness import seed_global_rngs
 from byzflow_lightning import internals
 from byzflow_lightning.batches import iter_leaves
 from byzflow_lightning.ddp.hooks import set_attribute

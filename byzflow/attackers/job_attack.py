@@ -15,9 +15,9 @@ from byzflow.aggregation.attack_extras import (
     report_missing_extras,
 )
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
+from byzflow.attackers.descent import DescentProbe
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.errors import SpecError, UnknownOperator, format_error
-from byzflow.learning.attacks.descent import DescentProbe
 from byzflow.operators import Attack, Operator
 from byzflow.poisoning import LocalAttack, PoisoningAttack
 from byzflow.registry.spec import parse_attack

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from byzflow.cli import EXIT_INTERRUPTED, EXIT_RETRY
-from byzflow.cli.node_log import RoundLogFilter, open_node_log
-from byzflow.cli.outputs import check_outputs, describe_failed_training
+from byzflow.cli.runtime.node_log import RoundLogFilter, open_node_log
+from byzflow.cli.runtime.outputs import check_outputs, describe_failed_training
 from byzflow.cli.stdout import json_option, print_result
 from byzflow.common.metric_names import drop_recalls
 from byzflow.common.text.json_text import json_text

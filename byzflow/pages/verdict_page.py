@@ -7,7 +7,7 @@ from math import inf
 from statistics import fmean
 
 from byzflow.errors import sanitize_line
-from byzflow.experiments.style import COLOURS
+from byzflow.pages.style import COLOURS
 from byzflow.verdicts.participants import Entry
 from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import MAX_LINE_CHARS, Verdict, needs_attention, split_verdict

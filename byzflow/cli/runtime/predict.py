@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from byzflow.cli.outputs import print_data, print_note
+from byzflow.cli.runtime.outputs import print_data, print_note
 from byzflow.cli.stdout import reserve_stdout
 from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import check_kind, replace_file

@@ -6,7 +6,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from byzflow.upgrade.rules import upgrade_rule, upgrade_spec, upgrade_state
+from byzflow.aggregation.upgrade.rules import upgrade_rule, upgrade_spec, upgrade_state
 from byzflow.upgrade.states import State
 
 SESSION_PARTS = {"monitor": "monitor", "loss check": "loss_check"}

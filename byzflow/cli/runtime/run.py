@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from byzflow.cli import EXIT_INTERRUPTED, EXIT_RETRY
-from byzflow.cli.outputs import check_outputs, describe_failed_training, print_note
+from byzflow.cli.runtime.outputs import check_outputs, describe_failed_training, print_note
 from byzflow.cli.stdout import json_option, print_result
 from byzflow.common.text.json_text import json_text
 from byzflow.errors import CutShort, InvalidRun, NotWritten, sanitize_line
 
 if TYPE_CHECKING:
-    from byzflow.cli.run_summary import Summary
+    from byzflow.cli.runtime.run_summary import Summary
     from byzflow.config.config import Config
     from byzflow.federation.federation import Federation
     from byzflow.learning.linear.coefficients import Coefficients
@@ -105,7 +105,7 @@ def _run_federation(federation: Federation, config: Config, as_json: bool, each_
 
 
 def _summarize_federation(federation: Federation) -> Summary:
-    from byzflow.cli.run_summary import summarize_run
+    from byzflow.cli.runtime.run_summary import summarize_run
 
     return summarize_run(federation.history, [member.id for member in federation.members.values() if member.byzantine])
 
@@ -183,7 +183,7 @@ async def _train_and_show(
 
 def _print_result(result: Any, as_json: bool) -> None:
     """Print the result of a run: a summary, or the value that a third party's schema returned."""
-    from byzflow.cli.run_summary import Summary, summarize_run
+    from byzflow.cli.runtime.run_summary import Summary, summarize_run
     from byzflow.federation.round_report import History
 
     if isinstance(result, History):

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from byzflow.cli import EXIT_INTERRUPTED
-from byzflow.cli.outputs import print_note
+from byzflow.cli.runtime.outputs import print_note
+from byzflow.cli.runtime.sweep import add_worker_options, parse_worker_options, show_progress
 from byzflow.cli.stdout import json_option, print_result, reserve_stdout
-from byzflow.cli.sweep import add_worker_options, parse_worker_options, show_progress
 from byzflow.common.text.json_text import json_text
 from byzflow.errors import DataError, SpecError
 

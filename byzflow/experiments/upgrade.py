@@ -10,10 +10,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from byzflow.aggregation.upgrade.rules import EARLIER_DEFAULTS, VALIDATED_MEAN
 from byzflow.config.config import Config, is_data_path, replace_keys
 from byzflow.config.foreign_formats import find_reader
 from byzflow.config.resolved import Resolved
 from byzflow.config.typed_file import read_config_file
+from byzflow.config.upgrade.configs import apply_earlier_split
+from byzflow.config.upgrade.people import find_person
 from byzflow.errors import SpecError
 from byzflow.experiments import identity
 from byzflow.experiments.plan import Plan, PlannedRun, make_plan
@@ -21,9 +24,6 @@ from byzflow.parameters import format_spec_value
 from byzflow.registry.auto import expand_auto
 from byzflow.registry.policies import POLICIES, RunKind
 from byzflow.registry.spec import parse_aggregator, parse_literal
-from byzflow.upgrade.configs import apply_earlier_split
-from byzflow.upgrade.people import find_person
-from byzflow.upgrade.rules import EARLIER_DEFAULTS, VALIDATED_MEAN
 
 EARLIER_TRANSLATION = (
     "the stored runs are of an inexact translation by byzflow 0.3 or earlier, with another network and other inputs: "

@@ -11,6 +11,7 @@ from byzflow.config.data import FILE_KEYS, has_data_files, make_read_options
 from byzflow.config.resolved import Resolved
 from byzflow.config.stored_split import PERSON, TEST_FILES, agrees_on_description, finds_unpaired_test_files, is_folder
 from byzflow.config.typed_file import prefix_errors
+from byzflow.config.upgrade.people import find_person, holds_out_recognized_people
 from byzflow.errors import SpecError
 from byzflow.federation.runtime.saved_run import SavedRun
 from byzflow.learning import datasets
@@ -19,7 +20,6 @@ from byzflow.learning.readers.columns import FEW_REPEATS_REASON, SPLIT_PERSON_RE
 from byzflow.learning.samples import EACH_ROW, Kind, Words
 from byzflow.learning.splits import data_files
 from byzflow.learning.trained_model import DESCRIPTION
-from byzflow.upgrade.people import find_person, holds_out_recognized_people
 
 log = logging.getLogger("byzflow")
 LEGACY_KINDS: dict[str, Kind] = {"it holds ids": "number", FEW_REPEATS_REASON: "word"}

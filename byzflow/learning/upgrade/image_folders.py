@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.errors import DataError, format_error
-from byzflow.upgrade.tables.samples import Samples
+from byzflow.learning.upgrade.samples import Samples
 
 ENDINGS = (".png", ".jpg", ".jpeg", ".bmp", ".webp", ".tif", ".tiff", ".ppm", ".pgm", ".gif")
 RESIZED_SIDE = 32  # pixels, for images of different sizes

@@ -7,7 +7,7 @@ from html import escape
 from math import isnan
 
 from byzflow.experiments.report import SUCCESS, Cell, Table
-from byzflow.experiments.style import COLOURS, format_metric, has_unit, pick_colours, render_head
+from byzflow.pages.style import COLOURS, format_metric, has_unit, pick_colours, render_head
 
 
 def render_repeat_section(words: Iterable[str]) -> str:

@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 
 from byzflow.common.files import text_files
 from byzflow.errors import DataError, format_error, suggest_names
-from byzflow.upgrade.tables.image_folders import decode_images
-from byzflow.upgrade.tables.samples import Head, Samples
+from byzflow.learning.upgrade.image_folders import decode_images
+from byzflow.learning.upgrade.samples import Head, Samples
 
 MAX_FILE_BYTES = 2**31 - 1  # bytes
 LABEL_NAMES = ("label", "labels", "target", "class", "y")

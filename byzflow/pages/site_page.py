@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 
 from byzflow.errors import sanitize_line
-from byzflow.experiments.style import render_head
-from byzflow.experiments.verdict_page import draw_curve, escape_line, render_validation_loss
+from byzflow.pages.style import render_head
+from byzflow.pages.verdict_page import draw_curve, escape_line, render_validation_loss
 from byzflow.verdicts.evaluations import EXAMPLES
 from byzflow.verdicts.evidence import DISAGREES, FILTERED, PREVALENCE, SENTENCES, Source, infer_source
 from byzflow.verdicts.findings import join_texts, judge_participants

@@ -12,8 +12,8 @@ from typing import Any
 from byzflow.common.metric_names import RECALL, drop_recalls, is_unit_interval_metric
 from byzflow.common.text.json_text import json_text
 from byzflow.errors import sanitize_line
-from byzflow.experiments.style import format_metric, has_unit, pick_colours, render_head
-from byzflow.experiments.verdict_page import (
+from byzflow.pages.style import format_metric, has_unit, pick_colours, render_head
+from byzflow.pages.verdict_page import (
     MAIN_COLOUR,
     MAX_ROWS,
     draw_curve,

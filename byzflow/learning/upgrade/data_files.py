@@ -16,8 +16,8 @@ from byzflow.common.files import text_files
 from byzflow.errors import DataError, SpecError, format_error
 from byzflow.learning.datasets import Split
 from byzflow.learning.samples import MAX_CLASSES
-from byzflow.upgrade.tables import image_folders, tables
-from byzflow.upgrade.tables.samples import Head, Samples
+from byzflow.learning.upgrade import image_folders, tables
+from byzflow.learning.upgrade.samples import Head, Samples
 
 MAX_FILE_BYTES = 2**31  # bytes of one file
 ENDINGS = (".csv", ".tsv", ".txt", ".parquet", ".arrow")

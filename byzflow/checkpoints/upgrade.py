@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from byzflow.aggregation.state import NODES, SEPARATOR, ByNode
+from byzflow.aggregation.upgrade.rules import upgrade_state
 from byzflow.errors import ModelError
-from byzflow.upgrade.rules import upgrade_state
 
 if TYPE_CHECKING:
     from pathlib import Path

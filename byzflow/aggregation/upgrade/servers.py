@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from logging import getLogger
 from typing import Any
 
+from byzflow.aggregation.upgrade.rules import upgrade_spec, upgrade_state
 from byzflow.registry.policies import describe_change
-from byzflow.upgrade.rules import upgrade_spec, upgrade_state
 
 
 def upgrade_server_state(saved: Mapping[str, Any]) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from byzflow.cli import EXIT_INTERRUPTED
-from byzflow.cli.outputs import print_note
+from byzflow.cli.runtime.outputs import print_note
 from byzflow.cli.stdout import get_stdout, json_option, print_result, reserve_stdout
 from byzflow.common.files.lookup import path_exists
 from byzflow.common.last_evaluations import average_last_evaluations
@@ -116,7 +116,7 @@ def command(
     from byzflow.experiments.plan import read_plan
     from byzflow.experiments.report import build_tables, format_markdown, get_database_path
     from byzflow.experiments.store import Store
-    from byzflow.upgrade.sweeps import match_for_training, select_stored_part
+    from byzflow.experiments.upgrade import match_for_training, select_stored_part
 
     options = parse_worker_options(on, needs, keys, plain)
     plan = read_plan(file, overrides, print_note)
