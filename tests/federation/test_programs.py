@@ -46,7 +46,7 @@ def trace_program_calls(program: Any, id: Any, run: Run, answers: Mapping[str, A
         setattr(context, name, make_recording_step(name))
 
     async def main() -> None:
-        context.barrier.join(id)
+        context.barrier.current_round[id] = -1
         task = asyncio.create_task(program(context))
         await context.barrier.wait_until_finished(0, [id])
         await context.barrier.stop()
@@ -148,7 +148,7 @@ def test_another_graph_counts_at_once_for_both_ends() -> None:
 def test_rounds_begin_when_the_owner_lets_them() -> None:
     async def main() -> None:
         barrier = RoundBarrier()
-        barrier.join("a")
+        barrier.current_round["a"] = -1
         turns: list[int | None] = []
 
         async def record_turns() -> None:

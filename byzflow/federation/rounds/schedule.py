@@ -317,10 +317,6 @@ class RoundBarrier:
         self._stopped = False
         self._changed = asyncio.Condition()
 
-    def join(self, node: NodeId) -> None:
-        """Let the owner wait for this node, even before the node's first turn."""
-        self.current_round.setdefault(node, -1)
-
     async def wait_for_turn(self, node: NodeId) -> int | None:
         """Finish the node's last round, and wait until the next one may begin. Return its number; None after `stop`."""
         async with self._changed:
