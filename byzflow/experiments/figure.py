@@ -1,7 +1,5 @@
 """The heat maps or the curves of a sweep as a figure for a paper."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Sequence
 from textwrap import fill

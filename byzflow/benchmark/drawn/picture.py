@@ -1,7 +1,5 @@
 """One picture of all aggregators in each column of the summary."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean

@@ -1,7 +1,5 @@
 """The model of a server that is a process of its own."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace

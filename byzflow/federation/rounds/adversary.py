@@ -1,7 +1,5 @@
 """The Byzantine nodes of a run: the honest vectors that they see, and their attacks on the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence, Set
 from dataclasses import dataclass, replace

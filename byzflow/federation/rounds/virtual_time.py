@@ -1,7 +1,5 @@
 """Virtual time: when the messages of a simulated network arrive."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from random import Random

@@ -1,7 +1,5 @@
 """The context of one node in lock-step, and the messages that such nodes exchange without mailboxes."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import compress

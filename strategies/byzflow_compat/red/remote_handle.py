@@ -1,7 +1,5 @@
 """The handle of a `FederatedNode` on a worker: it carries the node's calls and messages, and replaces a dead worker."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

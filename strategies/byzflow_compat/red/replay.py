@@ -1,7 +1,5 @@
 """The messages that a restarted node needs to repeat its rounds."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter, deque
 from collections.abc import Hashable
