@@ -7,6 +7,7 @@ from pathlib import Path
 from byzflow.common.metric_names import compute_sort_key
 from byzflow.common.text.name_lists import join_names, join_versions
 from byzflow.config.config import Config
+from byzflow.config.node_keys.attack_names import list_attacker_ids
 from byzflow.experiments.identity import resolve_config
 from byzflow.experiments.latex_text import escape_latex
 from byzflow.experiments.plan import Plan
@@ -32,7 +33,7 @@ def describe_setting(plan: Plan, versions: Collection[str]) -> str:
     data = _join_values(Path(config.data.name).name for config in configs)
     models = _join_values(config.model.name for config in configs)
     counts = _join_values(config.nodes.count for config in configs)
-    nodes = f"n = {counts}; malicious: {_join_values(map(_count_attackers, configs))}"
+    nodes = f"n = {counts}; malicious: {_join_values(len(list_attacker_ids(config)) for config in configs)}"
     if tolerated:
         nodes += f"; tolerated: f = {_join_values(tolerated)}"
     return (
@@ -43,13 +44,6 @@ def describe_setting(plan: Plan, versions: Collection[str]) -> str:
 
 def _join_values(values: Iterable[object]) -> str:
     return join_names(dict.fromkeys(values), MAX_VALUES)
-
-
-def _count_attackers(config: Config) -> int:
-    byzantine = config.nodes.byzantine
-    if isinstance(byzantine, int):
-        return byzantine
-    return len(set(byzantine))
 
 
 def _describe_partitions(configs: Sequence[Config]) -> str:
