@@ -15,7 +15,7 @@ from byzflow.common.text.name_lists import join_names
 from byzflow.errors import FederationError, InvalidRun
 from byzflow.federation.clusters import Grouping
 from byzflow.federation.round_report import RoundReport, has_failed_with_all_vectors, is_divergence
-from byzflow.federation.rounds.node_context import NodeEvent, call_node, has_method
+from byzflow.federation.rounds.node_context import NodeEvent, has_method
 from byzflow.federation.runtime.lifecycle import RunState
 from byzflow.federation.runtime.members import Member
 from byzflow.federation.runtime.trained_arrays import combine_buffers
@@ -243,11 +243,9 @@ class Observer:
         return await combine_buffers(self._state, member, arrays or {}, number, missing)
 
     async def _evaluate(self, member: Member, number: int, buffers: Mapping[str, Any]) -> Any:
-        supervisor, limit = self._state.supervisor, self._state.policy.call_timeout
+        supervisor = self._state.supervisor
         if buffers and has_method(member.node, BUFFERS_METHOD):
-            return await supervisor.call_until_answered(
-                member, lambda node: call_node(node, BUFFERS_METHOD, buffers, limit=limit), number
-            )
+            return await supervisor.call_method(member, BUFFERS_METHOD, number, buffers)
         method = BRIEF_METHOD if self.brief and has_method(member.node, BRIEF_METHOD) else "evaluate"
         return await supervisor.call_method(member, method, number)
 
