@@ -178,7 +178,8 @@ class TrainedModel:
         if array is None:  # the model has learnt from a table
             return _convert_table_to_samples(data, self.description, self._decimal)
         if array.images and not isinstance(data, np.ndarray | Tensor):
-            images = list(map(_as_image_or_path, _as_list(data)))
+            listed = data if isinstance(data, list | tuple) else [data]
+            images = [Path(image) if isinstance(image, str) else image for image in listed]
             channels, height, width = array.shape
             return Samples(array=decode_images(images, (channels, height, width)), images=True)
         return Samples(array=_as_array(data))
@@ -318,14 +319,6 @@ def _list_moments(description: Description) -> tuple[tuple[str, float, float], .
         if part.centre is not None and part.scale:
             moments.append((part.name, part.centre, part.scale))
     return tuple(moments)
-
-
-def _as_image_or_path(image: Any) -> Any:
-    return Path(image) if isinstance(image, str) else image
-
-
-def _as_list(data: Any) -> list[Any]:
-    return [*data] if isinstance(data, list | tuple) else [data]
 
 
 def _as_array(data: Any) -> NDArray[Any]:
