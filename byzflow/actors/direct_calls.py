@@ -21,6 +21,7 @@ from byzflow.actors.remote import LinkWorker
 from byzflow.actors.rpc import RESULT
 from byzflow.transport.link import Frame, Unreadable
 from byzflow.transport.memory_link import MAX_MESSAGE_BYTES, ProcessLink
+from byzflow.transport.objects import unpickle_frame
 
 
 class WorkerThread(Executor):
@@ -87,9 +88,9 @@ class WorkerThread(Executor):
 
     def _read_frame(self, message: bytes) -> Frame:
         async def read_on_main_thread() -> Frame:  # some modules can be imported only there
-            return self._link.read_bypassed(message)
+            return unpickle_frame(message, ())
 
-        frame = self._link.read_bypassed(message)
+        frame = unpickle_frame(message, ())
         if isinstance(frame.body, Unreadable):
             return asyncio.run_coroutine_threadsafe(read_on_main_thread(), self._loop).result()
         return frame
