@@ -1,7 +1,5 @@
 """Limits for each peer: a budget of bytes that may wait here, and a score that its faults lower."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Callable

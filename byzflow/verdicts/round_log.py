@@ -1,7 +1,5 @@
 """The lines by which a run names its participants while it goes on."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Messages between nodes: the bounded mailbox of a node, and the network for nodes in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """A run's audit as a picture, nodes by rounds: weights, distances and the verdict."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import partial
