@@ -22,7 +22,7 @@ from torch import Tensor
 from byzflow.actors.conformance import check_backend as check_backend
 from byzflow.aggregation.arrays.layers import needs_layers
 from byzflow.aggregation.memory.exclusion import list_exclusions
-from byzflow.aggregation.round.receiver import Receiver
+from byzflow.aggregation.round.receiver import Receiver, RoundFacts
 from byzflow.aggregation.rules.operator_trial import compute_sample_loss
 from byzflow.aggregation.rules.stages import list_stages
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
@@ -218,17 +218,17 @@ def _check_sender_state(operator: Operator) -> None:
     """Run rounds with one lasting outlier, so that the state is read again and exclusions are explained."""
     if not get_sender_state(operator) or isinstance(operator.parts[-1], Attack):
         return
-    receiver = Receiver(operator)
+    receiver = Receiver(operator, is_silent=True)
     rows = make_sample_rows(operator)
     rows[-1] *= -10
     senders = range(len(rows))
-    for _ in range(STATE_ROUNDS):
+    for round_index in range(STATE_ROUNDS):
         result = operator.explain(rows, **make_sample_extras(operator, rows) | receiver.collect_extras(senders))
-        receiver.load_memory(index_state_by_node(result.state, senders, receiver.state))
         for name in get_sender_state(operator).keys() & result.state.keys():
             is_nan = any(entry is not None and entry.isnan().any() for entry in result.state[name])
             assert not is_nan, f"{operator}: state.{name} holds NaN, although all updates are finite"
-        exclusions = receiver.list_exclusions(senders)
+        receiver.store_round(result.state, senders, RoundFacts(round_index))
+    exclusions = receiver.list_exclusions(senders)
     assert len(exclusions) < len(rows), f"{operator}: explain_exclusion must return None for a client that counts"
 
 

@@ -242,7 +242,7 @@ class Grouping:
         self.groups = Groups(tuple(map(tuple, groups["members"])), tuple(groups["heads"]), self.plan.period)
         if state["between"] == self.plan.between:  # another aggregator has other memory
             for node, memory in state["memory"].items():
-                self.head_aggregators[node].state = memory
+                self.head_aggregators[node].receiver.resume_memory(memory)
 
     def make_head_aggregator(self) -> NodeAggregator:
         operator = resolve_aggregator(self.plan.between, own=True)

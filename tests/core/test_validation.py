@@ -134,7 +134,8 @@ def test_a_wrong_function_is_reported_once_and_accuses_nobody(change, cause, cap
 def test_a_late_warning_withdraws_earlier_accusations():
     training = QuadraticTraining(onset=0)
     assert "validation loss" in training.train_rounds(6).findings[0].evidence
-    training.server._receiver.load_state_dict({"loss_check": LossCheck().state_dict()})  # as in a resumed run
+    receiver = training.server._receiver
+    receiver.load_state_dict(receiver.state_dict() | {"loss_check": LossCheck().state_dict()})  # as in a resumed run
     training.change = lambda loss: -loss
     verdict = training.train_rounds(6)
     assert "validation" in verdict.training

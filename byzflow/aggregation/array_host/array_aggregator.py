@@ -82,7 +82,7 @@ class ArrayAggregator(StoredPart):
         receiver = self.receiver
         senders = sorted(updates, key=node_sort_key)
         members = self.members
-        tolerance = {"operator": receiver.operator, "f": receiver.f}
+        earlier_choice = receiver.operator, receiver.f
         try:
             self._count_members(senders, round_index)
             ordered = {node: updates[node] for node in senders}
@@ -92,7 +92,7 @@ class ArrayAggregator(StoredPart):
             value = self._encode(sent, step, record.problem)
         except ByzflowError:
             self.members = members
-            receiver.load_state_dict(tolerance)
+            receiver.use_operator(*earlier_choice)
             raise
         self.last_value = value.copy() if isinstance(value, dict | list) else value  # the app may change its entries
         self.structure = sent.structure

@@ -204,6 +204,16 @@ class Receiver(StoredPart):
         self.operator, self.f = self.rule.choose_operator(f)
         self.raised_f = 0
 
+    def use_operator(self, operator: Operator, f: int) -> None:
+        """Aggregate with a host's own choice, until `choose_f` makes another."""
+        self.operator = operator
+        self.f = f
+
+    def override_f(self, f: int) -> None:
+        """Use an app's f, also in place of one that the latest round has raised."""
+        self.f = f
+        self.raised_f = 0
+
     def record_sampling(self, asked: int, members: int) -> None:
         """Prepare a round that asks so many of the members."""
         is_judged = asked < members and self.operator.parts[-1].declare_traits().judges_samples
@@ -249,6 +259,10 @@ class Receiver(StoredPart):
         """Store the aggregator's next state from a round that was aggregated elsewhere."""
         self._begin_round(facts)
         self._store_state(state, senders)
+
+    def store_entries(self, entries: Mapping[str, Any]) -> None:
+        """Add to the memory what was computed outside the aggregator's call, such as the state of a solver."""
+        self.state = {**self.state, **entries}  # others may share the state, so it gets a new dict
 
     def _begin_round(self, facts: RoundFacts) -> None:
         self.log.round_index = facts.round_index
@@ -378,7 +392,7 @@ class Receiver(StoredPart):
     def note_distant(self, senders: Iterable[Any], is_distant: Callable[[Any], bool]) -> None:
         """Note the excluded neighbours that are too far away for a lag. Call it before a round on a sparse graph."""
         if self.neighbours is not None and (entry := self.neighbours.find_distant(self.view(), senders, is_distant)):
-            self.state = self.state | entry  # others may share the state, so it gets a new dict
+            self.store_entries(entry)
 
     def judge_nodes(self, neighbours: Iterable[Any] = ()) -> Findings:
         """Return the findings on a server's members. A peer judges these neighbours instead."""
@@ -470,10 +484,11 @@ class Receiver(StoredPart):
         self._own_state = None
         return self.state
 
-    def fork(self, is_silent: bool = False) -> Receiver:
-        """Return a receiver with the same memory, whose rounds change nothing here."""
-        self.share_state()
+    def fork(self, is_silent: bool = False, *, keeps_memory: bool = True) -> Receiver:
+        """Return a receiver whose rounds change nothing here. Without the memory, it has no evidence on any sender."""
+        memory = self.share_state()
         fork = copy(self)
+        fork.state = memory if keeps_memory else {}
         fork.log = copy(self.log)
         fork.log.is_silent |= is_silent
         fork.neighbours = copy(self.neighbours)
@@ -505,21 +520,25 @@ class Receiver(StoredPart):
             remedy = "pass contributions=True to keep them, or contributions=False to discard them"
             raise CheckpointError(f"{source} has contributions, which the next round would outdate: {remedy}")
 
-    def load_memory(self, memory: dict[str, Any]) -> None:
-        """Continue with a result of `share_state`. A round copies it before it changes anything."""
+    def resume_memory(self, memory: dict[str, Any]) -> None:
+        """Continue with the `state` that a host has stored. A round copies it before it changes anything."""
         self.state = memory
 
+    def override_memory(self, memory: Mapping[str, Any]) -> None:
+        """Use an app's memory for the aggregator. The monitor keeps its evidence."""
+        self.state = {**memory, EVIDENCE_KEY: self.evidence}
+
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from a `state_dict`, or some of its keys. "auto" continues with today's rule, and the stored f."""
+        """Continue from a whole `state_dict`. "auto" continues with today's rule, and the stored f."""
+        parts = self._get_parts()
+        if missing := {*self.STORED, *parts, "memory", "auto_rule"}.difference(state):
+            raise CheckpointError(f"the receiver's state lacks {', '.join(sorted(missing))}: pass a whole state_dict")
         super().load_state_dict(state)
-        if "memory" in state:
-            self.load_memory(unpack_tables(state["memory"]))
-        if CONTRIBUTIONS in state:
-            self.load_sums(state, "the pickle")
-        for key, part in self._get_parts().items():
-            if key in state:
-                part.load_state_dict(state[key])
-        if self.rule is not None and self.rule.policy.rule != state.get("auto_rule", self.rule.policy.rule):
+        self.state = unpack_tables(state["memory"])
+        self.load_sums(state, "the pickle")
+        for key, part in parts.items():
+            part.load_state_dict(state[key])
+        if self.rule is not None and self.rule.policy.rule != state["auto_rule"]:
             self.operator, self.f = self.rule.choose_operator(self.f)
             if self.operator != state["operator"]:
                 self.log.write(INFO, describe_change(state["operator"], self.operator))

@@ -107,7 +107,7 @@ class Receiver:
             aggregator.server_loss = partial(self._compute_update_loss, samples)
         if aggregator.operator.declare_traits().raises_f:  # `Robust` passes these facts, and a `Federation` does not
             examples = ByNode(enumerate(self.clients.sizes))
-            aggregator.state |= {"reported_examples": examples, "model_norm": float(self.start.norm())}
+            aggregator.receiver.store_entries({"reported_examples": examples, "model_norm": float(self.start.norm())})
         facts = aggregator.describe_round(self.round)
         return aggregator.aggregate(Heard(vectors, self.missing), own, self.weights, losses, start=start, facts=facts)
 

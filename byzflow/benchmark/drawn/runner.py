@@ -154,7 +154,7 @@ class Run:
         if self.has_validation == WITHOUT_F:
             f = count_largest_minority(len(replies.sent) + len(missing))
             operator = self.operator.shrunk(self.operator.declared - f)
-            self.aggregators[None].receiver.load_state_dict({"operator": operator, "f": f})
+            self.aggregators[None].receiver.use_operator(operator, f)
         if self.task.sampled:
             self.aggregators[None].receiver.record_sampling(self.task.sampled, self.task.clients)
         inputs = self.clients, self.aggregators[None], round, model, replies.sent, missing

@@ -242,6 +242,4 @@ def _list_suspects(aggregator: NodeAggregator, nodes: Iterable[NodeId]) -> dict[
 
 def _forget_state(aggregator: NodeAggregator) -> NodeAggregator:
     """Return a copy without evidence, which only clips: one round never excludes."""
-    fresh = aggregator.fork()
-    fresh.state = {}
-    return fresh
+    return aggregator.fork(keeps_memory=False)

@@ -51,7 +51,7 @@ class BasePeer(Follower):
         with as_checkpoint_error(file):
             if saved["peer"] != self.id:
                 raise FederationError(f"{file} belongs to node {saved['peer']}, not {self.id}: use another folder")
-            self._aggregator.state = self._saver.restore_memory(saved["memory"])
+            self._aggregator.receiver.resume_memory(self._saver.restore_memory(saved["memory"]))
             return saved["state"]
 
     async def _save_if_due(self, rounds_done: int) -> None:

@@ -452,7 +452,7 @@ class Server(NodeProcess):
         with memory.as_checkpoint_error(file):
             self._going_back.check_exclusions(saved)
             self.model.load_state(saved["server"])
-            self.aggregator.state = self._saver.restore_memory(saved["memory"])
+            self.aggregator.receiver.resume_memory(self._saver.restore_memory(saved["memory"]))
         self._lacks_evaluation = bool(saved.get(IS_RUNNING))
         self.say(f"resumed from {file}: {self._saver.rounds} rounds are done")
         return self._saver.rounds

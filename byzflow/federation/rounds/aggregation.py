@@ -99,10 +99,6 @@ class NodeAggregator:
         """The receiver's memory, which no later round will change."""
         return self.receiver.share_state()
 
-    @state.setter
-    def state(self, state: dict[str, Any]) -> None:
-        self.receiver.load_memory(state)
-
     def describe_round(self, round_index: int | None = None, audit: bool | None = None) -> RoundFacts:
         """Return the facts of a round. By default, it has the number of the latest one, and the constructor's audit."""
         round_index = self.receiver.round_index if round_index is None else round_index
@@ -146,10 +142,10 @@ class NodeAggregator:
             return self._encode(updates, None, receiver.skip_round(updates, facts, problem))
         return self._run_round(updates, facts)
 
-    def fork(self, is_silent: bool = False) -> NodeAggregator:
+    def fork(self, is_silent: bool = False, *, keeps_memory: bool = True) -> NodeAggregator:
         """Return a copy whose rounds change nothing here."""
         fork = copy(self)
-        fork.receiver = self.receiver.fork(is_silent)
+        fork.receiver = self.receiver.fork(is_silent, keeps_memory=keeps_memory)
         return fork
 
     def preview(self, heard: Heard, server: Any = None) -> Outcome:
@@ -232,7 +228,7 @@ class NodeAggregator:
         step, after = take_server_step(
             solver, aggregate, gradients, before, receiver.f, receiver.round_index, self.description
         )
-        receiver.load_memory(receiver.state | {SOLVER_STATE: after})
+        receiver.store_entries({SOLVER_STATE: after})
         if FIT in after:  # the step no longer comes from the aggregate
             self.last_weights = {}
         return step

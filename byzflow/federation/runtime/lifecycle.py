@@ -87,7 +87,7 @@ class Lifecycle:
         if before is not None:
             context.aggregator = before.aggregator
         if context.aggregator is not None and member.id in self._restored_states:
-            context.aggregator.state = self._restored_states.pop(member.id)
+            context.aggregator.receiver.resume_memory(self._restored_states.pop(member.id))
         context.round = rounds_done
         self._state.barrier.current_round[member.id] = rounds_done - 1
         self._contexts[member.id] = context

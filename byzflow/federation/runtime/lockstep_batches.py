@@ -260,8 +260,7 @@ def _screen_batch(
         totals.lag_votes += aggregator.lag_votes
     for name in shared:
         for k in np.flatnonzero(~np.isnan(after[name][:, 0])).tolist():
-            receiver = aggregators[k].receiver
-            receiver.load_memory(receiver.state | {name: torch.from_numpy(after[name][k].copy())})
+            aggregators[k].receiver.store_entries({name: torch.from_numpy(after[name][k].copy())})
     return batch
 
 
