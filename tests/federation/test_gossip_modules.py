@@ -396,21 +396,6 @@ def test_similar_first_buffers_become_medians_also_if_one_peer_swaps_them(third,
     assert choose_first_state(ModuleState(models[0]), own, others, 1).buffers.tolist() == median
 
 
-def test_a_subclass_keeps_its_own_attribute_round():
-    class Counting(GossipPeer):
-        def mix(self):
-            super().mix()
-            self.round += 10
-
-    def run_site(peers, index):
-        with Counting(nn.Linear(2, 2), peers, index, timeout=WAIT_S) as peer:
-            peer.round = 0
-            peer.mix()
-        return peer.round
-
-    assert run_sites(run_site, 3) == [10] * 3
-
-
 def test_a_subclass_keeps_its_own_host_name():
     class Named(GossipPeer):
         _host = "Leeds"

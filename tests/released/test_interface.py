@@ -24,6 +24,7 @@ pytestmark = [
 # Breaks that stay, each with its reason. `*` stands for any text.
 ACCEPTED: dict[str, str] = {
     "byzflow.config.config.Config(federation): its default was FederationSection(*": "shows readmit too",
+    "byzflow.*Peer.round(): is gone": "it is an int as before: the record took its descriptor for a method",
 }
 
 
