@@ -18,7 +18,7 @@ from byzflow.registry.plugins import installed
 FOLDERS = {"operators": "operators", "cli": "commands", "api": "api"}
 """The folder of detailed pages that lies below a committed page in the table of contents."""
 
-WITH_PRIVATE_BASE = {"byzflow.federation.RoundReport"}
+WITH_PRIVATE_BASE = {"byzflow.federation.RoundReport", "byzflow_flower.Robust"}
 """The classes whose pages also show inherited members, because their base has no page."""
 
 N, F = 20, 4

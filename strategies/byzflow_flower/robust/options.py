@@ -1,7 +1,7 @@
 """Checks of the options of `Robust` besides the aggregator and f, so that mistakes show before the first round."""
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from logging import getLogger
 from numbers import Integral, Real
 from typing import Any
@@ -80,6 +80,15 @@ def check_outputs(strategy_metrics: Any, audit: bool, audit_paths: Any, keep_che
         raise ArgumentError(f"keep_checkpoints must be True or False, got {keep_checkpoints!r:.80}")
     if keep_checkpoints and checkpoint is None:
         raise SpecError('keep_checkpoints needs the folder of the run: pass checkpoint="run-1"')
+
+
+def check_contributions(has_noise: bool, audit: bool, differences: Sequence[str] | None) -> None:
+    if has_noise:
+        raise SpecError("contributions stores updates without the server's privacy noise: remove it, or the noise")
+    if not audit:
+        raise SpecError("contributions needs the weights of the audit: remove audit=False")
+    if differences:
+        raise SpecError(f"contributions needs whole models, got differences={differences!r:.80}: remove one of them")
 
 
 def parse_node_ids(name: str, nodes: object) -> tuple[int, ...]:

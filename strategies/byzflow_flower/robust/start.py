@@ -18,7 +18,8 @@ from byzflow.checkpoints.run_folder import RunFolder
 from byzflow.errors import FederationError
 from byzflow_flower.audit.round_audit import CLIENT_ERROR
 from byzflow_flower.robust.log_filter import log_verdict_after
-from byzflow_flower.robust.run import RobustRun, Wrapper
+from byzflow_flower.robust.rounds import Wrapper
+from byzflow_flower.robust.run import RobustRun
 from byzflow_flower.robust.stored.checkpoint import ResumableRun
 from byzflow_flower.robust.waits.exchange import bound_waits
 from byzflow_flower.robust.waits.stragglers import unwrap_grid

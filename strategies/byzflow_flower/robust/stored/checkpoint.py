@@ -20,7 +20,8 @@ from byzflow.common.files.output_files import keep_earlier_result, replace_file
 from byzflow.errors import CheckpointError, FederationError, NotWritten
 from byzflow_flower.arrays.npy import encode_array
 from byzflow_flower.robust.nodes.sizes import NodeSizes
-from byzflow_flower.robust.run import RobustRun, Wrapper
+from byzflow_flower.robust.rounds import Wrapper
+from byzflow_flower.robust.run import RobustRun
 from byzflow_flower.robust.stored.run_settings import RunSettings
 from byzflow_flower.robust.stored.stored_metrics import EVALUATE, SERVER, TRAIN, StoredMetrics
 from byzflow_flower.robust.stored.strategy_state import StrategyState

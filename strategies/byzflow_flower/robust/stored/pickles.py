@@ -8,7 +8,6 @@ from typing import Any
 
 from flwr.serverapp import RdpAccountant
 
-from byzflow.common.type_hints import read_signature
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.internals import drop_array_caches
@@ -17,15 +16,17 @@ from byzflow_flower.robust.nodes.participants import Participants
 from byzflow_flower.robust.nodes.round_settings import RoundSettings
 from byzflow_flower.robust.nodes.sizes import SIZES_BY_NAME, NodeSizes
 from byzflow_flower.robust.options import DEFAULT_BUFFERS
+from byzflow_flower.robust.replies.differences import ReplyReader
 from byzflow_flower.robust.replies.server_model import ServerModel
-from byzflow_flower.robust.run import RobustRun, build_run
-from byzflow_flower.robust.step import build_receiver
+from byzflow_flower.robust.results.inner_strategy import InnerStrategy
+from byzflow_flower.robust.run import RobustRun
+from byzflow_flower.robust.step import RoundAggregator, build_receiver
 from byzflow_flower.robust.waits.grace import Grace
+from byzflow_flower.robust.waits.stragglers import Stragglers
 from byzflow_flower.robust.wrapped.privacy import ServerNoise
 from byzflow_flower.upgrade import upgrade_arguments
 
 Plain = dict[str, Any]
-BUILD_ARGUMENTS = read_signature(build_run).parameters.keys()
 SIZES = {"declared": NodeSizes, **SIZES_BY_NAME}
 PACKED_CLASSES: tuple[type, ...] = RobustRun, type(DEFAULT_BUFFERS), RdpAccountant
 """Those of the private attributes of a `Robust`, and of its strategy's accountant, whose modules cannot be pickled."""
@@ -116,20 +117,22 @@ def _get_parts(run: RobustRun) -> dict[str, Any]:
 
 def _build_run(stored: Plain) -> RobustRun:
     """Turn plain arguments back into objects. The constructor of `Robust` would also log, and open files."""
-    arguments = {key: value for key, value in stored.items() if key in BUILD_ARGUMENTS}
-    rule = arguments["rule"] = RoundSettings(**stored["rule"])
-    if stored["noise"] is not None:
-        arguments["noise"] = ServerNoise(stored["noise"])
-    if stored["grace"] is not None:
-        arguments["grace"] = Grace(stored["grace"])
-    if stored["client_loss"] is not None:
-        arguments["server_loss"] = Validators(stored["client_loss"])
+    rule = RoundSettings(**stored["rule"])
+    noise = None if stored["noise"] is None else ServerNoise(stored["noise"])
+    grace = None if stored["grace"] is None else Grace(stored["grace"])
+    loss = stored["server_loss"] if stored["client_loss"] is None else Validators(stored["client_loss"])
     nodes = Participants(None if stored["sizes"] is None else object.__new__(SIZES[stored["sizes"]]))
     options = {name: stored.get(name) for name in ("max_validated", "heads", "contributions")}
-    receiver = build_receiver(rule, nodes, arguments["server_loss"], trusted=stored["trusted_nodes"], **options)
+    receiver = build_receiver(rule, nodes, loss, trusted=stored["trusted_nodes"], **options)
     if stored["pool"] is not None:
         from byzflow.actors.loss_pool import unpack_pool
 
-        receiver.use_pool(unpack_pool(stored["pool"], arguments["server_loss"]))
+        receiver.use_pool(unpack_pool(stored["pool"], loss))
+    model = ServerModel(None)
+    strategy = stored["strategy"]
+    wrapped = InnerStrategy(strategy, model, nodes, noise, stored["is_plain_mean"], stored["strategy_metrics"])
+    reader = ReplyReader(stored["differences"], strategy)
+    host = RoundAggregator(rule, receiver, model, nodes, noise, stored["server_update"], reader, loss, stored["audit"])
     trail = AuditTrail(None, None, None)
-    return build_run(receiver=receiver, nodes=nodes, model=ServerModel(None), trail=trail, **arguments)
+    stragglers = Stragglers(stored["hung_timeouts"])
+    return RobustRun(nodes, host, wrapped, trail, stored["checkpoint"], grace=grace, stragglers=stragglers)
