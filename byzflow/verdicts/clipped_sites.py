@@ -107,7 +107,9 @@ def advise_on_trust(sites: Mapping[str, ClippedSite], rounds: Sequence[Round]) -
         exclusion = f"call {' and '.join(f'updates.pop({node})' for node in norms)} before aggregate"
     ratios = " and ".join(f"{site.ratio:,g}" for site in sites.values())
     subject = "Such a site"
-    if (host or last.server) and not (last.examples or last.sizes):  # only a simulation knows them by itself
+    is_simulation = not (host or last.server)
+    has_sizes = bool(last.examples or last.sizes)
+    if not is_simulation and not has_sizes:  # only a simulation knows them by itself
         subject = "If such a site has many more examples, declare the sizes. Otherwise it"
     return (
         f"{subject} has either new data or a fault, so check its data and code. If they are fine, pass {trust}: that "
@@ -127,4 +129,7 @@ def _format_key(name: str, round: Round) -> str:
 def _format_id(name: str, round: Round) -> str:
     """Return a node's id as Python code. A sender of a `RobustServer` may be a text, which is then its name."""
     node = round.get_node_id(name)
-    return repr(node) if node == name or not (node.isdecimal() or round.is_from_flower) else node
+    is_number = node.isdecimal() or round.is_from_flower
+    if is_number and node != name:
+        return node
+    return repr(node)

@@ -129,11 +129,13 @@ class Handover:
         The flag tells whether it is the very object from a reply, as `max` returns it. An equal value may be chance, or
         the work of f clients, who can move a median to a number such as the round.
         """
-        medians = [
-            median
-            for key, median in self._protected.values[0].items()
-            if isinstance(median, int | float) and sum(claims.get(key) != median for claims in self._claims) > self._f
-        ]
+        medians = []
+        for key, median in self._protected.values[0].items():
+            if not isinstance(median, int | float):
+                continue
+            dissenters = sum(claims.get(key) != median for claims in self._claims)
+            if dissenters > self._f:
+                medians.append(median)
         given = [*self._scores.trimmed.values(), *self._scores.twins.values(), *self._plain_means.values()]
         totals = [count * as_float(median) for median in medians for count in (1, len(self._replies))]
         similar = ""
