@@ -6,6 +6,7 @@ import byzflow
 from byzflow.aggregation.monitor.suspects import STATE_KEY as EVIDENCE_KEY
 from byzflow.aggregation.round.receiver import Receiver
 from byzflow.aggregation.state import ByNode
+from byzflow.engine.declared_state import get_sender_state
 from byzflow.errors import CheckpointError
 
 MEAN = byzflow.parse("mean")
@@ -56,3 +57,14 @@ def test_stored_entries_do_not_reach_a_shared_state(receiver):
 def test_a_fork_without_memory_leaves_that_of_its_origin(receiver):
     assert receiver.fork(keeps_memory=False).state == {}
     assert receiver.fork().state == receiver.state == MEMORY
+
+
+def test_a_forgotten_sender_stays_in_a_shared_state():
+    receiver = Receiver(byzflow.parse("screened_gossip", f=1))
+    names = get_sender_state(receiver.operator)
+    assert names
+    receiver.resume_memory({name: ByNode({1: "stale", 2: "new"}) for name in names})
+    shared = receiver.share_state()
+    receiver.forget_sender(1)
+    assert receiver.state == {name: {2: "new"} for name in names}
+    assert shared == {name: {1: "stale", 2: "new"} for name in names}

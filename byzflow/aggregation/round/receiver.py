@@ -50,7 +50,7 @@ from byzflow.aggregation.validation.server_loss import (
 from byzflow.common.arrays.name_patterns import list_patterns
 from byzflow.common.attributes import StoredPart
 from byzflow.common.text.name_lists import node_sort_key
-from byzflow.engine.declared_state import Exclusion
+from byzflow.engine.declared_state import Exclusion, get_sender_state
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ArgumentError, ByzflowError, CheckpointError, NotEnoughSenders, RowsError
 from byzflow.operators import Operator
@@ -263,6 +263,12 @@ class Receiver(StoredPart):
     def store_entries(self, entries: Mapping[str, Any]) -> None:
         """Add to the memory what was computed outside the aggregator's call, such as the state of a solver."""
         self.state = {**self.state, **entries}  # others may share the state, so it gets a new dict
+
+    def forget_sender(self, node: Any) -> None:
+        """Drop what the aggregator remembers of one sender."""
+        self.state = copy_tables(self.state)  # others may share the state
+        for name in get_sender_state(self.operator):
+            self.state.get(name, {}).pop(node, None)
 
     def _begin_round(self, facts: RoundFacts) -> None:
         self.log.round_index = facts.round_index

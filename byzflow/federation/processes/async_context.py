@@ -12,7 +12,7 @@ from typing import Any
 from torch import Tensor
 
 from byzflow.aggregation.memory.exclusion import can_exclude
-from byzflow.engine.declared_state import Exclusion, get_sender_state
+from byzflow.engine.declared_state import Exclusion
 from byzflow.federation.processes.node_process import CatchUpContext
 from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome
 from byzflow.federation.rounds.node_context import NodeEvent
@@ -150,7 +150,7 @@ class AsyncContext(CatchUpContext):
             return await super().aggregate(t, heard, own, stage)
         if self._caught_up_model is not None:
             await self._judge_from_old_model(usual, t, heard)
-            outcome = await self._mix(_forget_state(usual), t, self._drop_excluded(heard), own)
+            outcome = await self._mix(usual.fork(keeps_memory=False), t, self._drop_excluded(heard), own)
         else:
             heard = self._mark_delayed(usual, heard)
             outcome = await self._mix(usual, t, self._select_comparable(usual, heard), own)
@@ -165,7 +165,7 @@ class AsyncContext(CatchUpContext):
         finished = [node for node in senders if self.inbox.claimed_rounds.get(node, 0) >= self.round]
         models = self.inbox.peek("half", finished).values
         heard = self._drop_excluded(Heard(models, tuple(node for node in senders if node not in models)))
-        outcome = await self._mix(_forget_state(self.aggregator), t, heard, own)
+        outcome = await self._mix(self.aggregator.fork(keeps_memory=False), t, heard, own)
         await self.adopt(outcome.value, t)
 
     def _mark_delayed(self, aggregator: NodeAggregator, heard: Heard) -> Heard:
@@ -180,8 +180,7 @@ class AsyncContext(CatchUpContext):
             if node not in ages and (delay := self._own_history.measure_delay(model, claimed_delay)):
                 ages[node] = delay
                 if node not in suspects:
-                    for name in get_sender_state(aggregator.operator):
-                        aggregator.state.get(name, {}).pop(node, None)
+                    aggregator.receiver.forget_sender(node)
         return replace(heard, ages=ages)
 
     def _select_comparable(self, aggregator: NodeAggregator, heard: Heard, keeps_suspects: bool = False) -> Heard:
@@ -209,7 +208,7 @@ class AsyncContext(CatchUpContext):
             return first
         new = [node for node in heard.values if node not in stale]
         mixing_weights = {**self._compute_mixing_weights(t, heard), **dict.fromkeys(new, 0.0)}
-        second = await self._mix(_forget_state(aggregator), t, heard, first.value, weights=mixing_weights)
+        second = await self._mix(aggregator.fork(keeps_memory=False), t, heard, first.value, weights=mixing_weights)
         if second.value is None:
             return first
         weights = {node: weight * second.weights.get(self.id, 1.0) for node, weight in first.weights.items()}
@@ -238,8 +237,3 @@ def _list_suspects(aggregator: NodeAggregator, nodes: Iterable[NodeId]) -> dict[
     return {
         node: exclusion for node, exclusion in aggregator.receiver.list_exclusions(nodes).items() if exclusion.is_strong
     }
-
-
-def _forget_state(aggregator: NodeAggregator) -> NodeAggregator:
-    """Return a copy without evidence, which only clips: one round never excludes."""
-    return aggregator.fork(keeps_memory=False)

@@ -143,7 +143,7 @@ class NodeAggregator:
         return self._run_round(updates, facts)
 
     def fork(self, is_silent: bool = False, *, keeps_memory: bool = True) -> NodeAggregator:
-        """Return a copy whose rounds change nothing here."""
+        """Return a copy whose rounds change nothing here. Without memory, it only clips: one round never excludes."""
         fork = copy(self)
         fork.receiver = self.receiver.fork(is_silent, keeps_memory=keeps_memory)
         return fork
