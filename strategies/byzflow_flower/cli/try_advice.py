@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import Strategy
 from byzflow_flower import legacy
 from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.robust.client_loss import ClientLoss
-from byzflow_flower.robust.strategy import Robust, get_server_loss
+from byzflow_flower.robust.strategy import Robust, get_run
 from byzflow_flower.robust.wrapped.privacy import find_privacy_wrappers
 from byzflow_flower.robust.wrapped.wrapping import TRAIN_STEPS, find_custom_step
 
@@ -49,7 +49,7 @@ def write_advice(strategy: Any, loss: object, f: int | None, server_file: Path) 
             f"{name} = Robust({arguments}, server_loss=ClientLoss(validator_ids, {json.dumps(loss.metric)}))",
         ]
     robust = strategy.robust if isinstance(strategy, legacy.Robust) else strategy
-    if get_server_loss(robust) is not None:
+    if isinstance(robust, Robust) and get_run(robust).aggregator.server_loss is not None:
         return "The app already validates, so it needs no edit. The recommended form is:", "\n".join(validated)
     step = f"To protect the app, install byzflow at the server, and paste the last line {place}."
     if isinstance(robust, Robust):

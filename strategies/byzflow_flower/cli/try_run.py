@@ -30,7 +30,7 @@ from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.grids.attacked import AttackedGrid
 from byzflow_flower.grids.local import LocalGrid
 from byzflow_flower.mods.who import is_training
-from byzflow_flower.robust.strategy import Robust, get_run, get_server_loss
+from byzflow_flower.robust.strategy import Robust, get_run
 from byzflow_flower.robust.wrapped import privacy
 from byzflow_flower.robust.wrapped.start_call import StartCall
 from byzflow_flower.robust.wrapped.wrapping import TRAIN_STEPS, find_custom_step, find_innermost
@@ -137,7 +137,8 @@ class TrialRun:
         is_private = bool(privacy.find_privacy_wrappers(strategy))
         if aggregator == VALIDATED and is_private:
             raise SpecError("Validation would void the app's differential privacy.")
-        self._loss, self.note = choose_loss(aggregator, get_server_loss(own), evaluate_fn, find_loss, self._plan)
+        own_loss = get_run(own).aggregator.server_loss if isinstance(own, Robust) else None
+        self._loss, self.note = choose_loss(aggregator, own_loss, evaluate_fn, find_loss, self._plan)
         options: dict[str, Any] = {}
         if isinstance(own, Robust):
             options = get_run(own).get_node_options() | {"differences": get_run(own).aggregator.reader.patterns}

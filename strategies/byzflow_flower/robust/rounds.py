@@ -15,9 +15,7 @@ from byzflow_flower.audit.names import add_registered_names
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.robust.log_filter import log_verdict_at_end
 from byzflow_flower.robust.nodes.sizes import NodeSizes, mention_unequal_sizes
-from byzflow_flower.robust.options import (
-    is_default,
-)
+from byzflow_flower.robust.options import is_default
 from byzflow_flower.robust.replies.observation import read_evaluation, read_identities
 from byzflow_flower.robust.run import RobustRun
 from byzflow_flower.robust.step import RoundOptions, check_state_shapes
@@ -28,7 +26,7 @@ log = getLogger("flwr").log  # Flower's own logger
 
 
 class Wrapper(Strategy):
-    """Flower's four steps around the wrapped strategy. `Robust` sets the attributes, and a subclass may replace each."""
+    """Flower's four steps around the wrapped strategy. A subclass of `Robust` may replace each attribute."""
 
     strategy: Strategy
     examples_cap: float | None
