@@ -21,7 +21,7 @@ from typing import Literal, NoReturn
 from msgspec.structs import replace
 
 from byzflow_lightning.ddp.stalls.last_step import NOT_SAVED, LastStep
-from byzflow_lightning.ddp.stalls.member import Member
+from byzflow_lightning.ddp.stalls.member import Member, Role
 from byzflow_lightning.ddp.stalls.reports import Reporter
 from byzflow_lightning.ddp.stalls.stacks import find_missing_ranks
 from byzflow_lightning.ddp.stalls.store import Outcome, start_thread
@@ -145,7 +145,7 @@ class Judge:
     def _hand_over(self) -> None:
         """Tell all ranks how this one leaves, since the store may end with it."""
         member = self._member
-        if member.status.judge != member.rank or member.status.outcome:
+        if member.role is not Role.JUDGE or member.status.outcome:
             return
         ended = list(filter(member.local.has_ended, member.local.pids))
         member.run_beat(0)
@@ -176,7 +176,7 @@ class Judge:
         """Return whether this rank decides. Without the store, one rank does on rank 0's host, and one on another."""
         member = self._member
         if not member.is_isolated or member.rank == 0:
-            return member.status.judge == member.rank
+            return member.role is Role.JUDGE
         hosts = list_hosts(self._reporter.fault_log)
         unfit = self._last_step.list_unfit_ranks()
         others = sorted(hosts.keys() - {0}, key=lambda rank: (rank in unfit, rank))

@@ -1,7 +1,13 @@
-"""The part of each rank in the watch: it posts its place in each beat, and answers the requests of the judge."""
+"""The part of each rank in the watch: it posts its place in each beat, and answers the requests of the judge.
+
+The store holds one `Status`, which names the judge: at first rank 0. Candidates use compare-and-set, so one wins.
+
+FOLLOWER ──the judge is silent──► CANDIDATE ──its claim is stored──► JUDGE ──another claim is stored──► FOLLOWER
+"""
 
 import time
 from collections.abc import Callable, Collection
+from enum import Enum, auto
 from threading import Event, Thread
 from typing import Any
 
@@ -14,7 +20,15 @@ from byzflow_lightning.ddp.stalls.store import Post, Request, Status, StoreClien
 MIN_BEAT_S = 1.0
 MAX_POSTS_PER_S = 150  # of all ranks together, since rank 0 may serve the store
 ANSWER_BEATS = 4  # after which a rank or the store counts as silent
+MAX_COUNTED_BEATS = 3  # if one beat takes longer, this process was paused
 MIN_POLL_S = 0.002
+NO_BEAT = -1  # no status has it
+
+
+class Role(Enum):
+    FOLLOWER = auto()  # reads the status
+    CANDIDATE = auto()  # claims the status. Rank 0 is never a follower: it takes over again between two requests
+    JUDGE = auto()  # renews the status in each beat, and reads all posts
 
 
 class Member:
@@ -42,7 +56,7 @@ class Member:
         self.posts: dict[int, Post] = {}  # of all ranks, if this one is the judge
         self.answered = 0
         self.clock_s = 0.0
-        self._progress_at = self._status_at = self._reply_at = 0.0  # the times of their last changes
+        self._progress_at = self._status_at = self._reply_at = 0.0  # by `clock_s`: the times of their last changes
         self._progress = (0, 0)
         self._replies = 0
         self._digest: tuple[int, str] | None = None
@@ -58,11 +72,24 @@ class Member:
         return self.client.has_failed or self.clock_s - self._reply_at >= self.answer_s
 
     @property
+    def _may_replace_judge(self) -> bool:
+        is_silent = self.clock_s - self._status_at >= self.answer_s
+        return is_silent and self.status.request in ("", "stack")  # a checkpoint may hold the GIL
+
+    @property
+    def role(self) -> Role:
+        if self.status.judge == self.rank:
+            return Role.JUDGE
+        if self._may_replace_judge or self.rank == 0:
+            return Role.CANDIDATE
+        return Role.FOLLOWER
+
+    @property
     def has_conclusion(self) -> bool:
         """Whether the training cannot go on, and this rank has nothing to save."""
         status = self.status
         is_saving = status.request == "save" and status.saver == self.rank and self.answered != status.number
-        return bool(status.outcome) and (status.judge == self.rank or not is_saving)
+        return bool(status.outcome) and (self.role is Role.JUDGE or not is_saving)
 
     def run_beat(self, pause_s: float) -> None:
         start = time.monotonic()
@@ -71,37 +98,42 @@ class Member:
         post = self._make_post(self.status.request == "stack")
         post.answered = self.answered
         post.digest = self._digest
-        self._exchange_posts(post)
-        self.clock_s += min(time.monotonic() - start, 3 * self.beat_s)
+        silent_beat = self.status.beat if self._may_replace_judge else NO_BEAT
+        self.client.exchange(post, self._make_claim(), silent_beat, self.beat_s)
+        if self.client.replies != self._replies:
+            self._read_reply()
+        elif self.is_isolated or not self._replies:
+            self.posts = {self.rank: post}
+        self.clock_s += min(time.monotonic() - start, MAX_COUNTED_BEATS * self.beat_s)
         progress = (post.progress, self.status.progress)
         if progress != self._progress:
             self._progress = progress
             self._progress_at = self.clock_s
         self._answer_request()
 
-    def _exchange_posts(self, post: Post) -> None:
-        client, status = self.client, self.status
-        is_judge_silent = self.clock_s - self._status_at >= self.answer_s
-        may_replace = is_judge_silent and status.request in ("", "stack")  # a checkpoint may hold the GIL
-        claim = None
-        if status.judge == self.rank:
+    def _make_claim(self) -> Status | None:
+        """Return the status that this rank wants to store."""
+        status = self.status
+        if self.role is Role.JUDGE:
             progress = sum(other.progress for other in self.posts.values())
-            claim = replace(status, beat=status.beat + 1, progress=progress % 2**62)
-        elif may_replace or self.rank == 0:
-            claim = replace(status, judge=self.rank, beat=status.beat + 1, request="")
-        client.exchange(post, claim, status.beat if may_replace else -1, self.beat_s)
-        if client.replies != self._replies:
-            self._replies = client.replies
-            self._reply_at = self.clock_s
-            if client.status.beat != status.beat:
-                self._status_at = self.clock_s
-            if client.status.judge == self.rank == status.judge:  # a late reply may lack the present request
-                self.status = replace(status, beat=client.status.beat, progress=client.status.progress)
-            else:
-                self.status = client.status
-            self.posts = client.posts
-        elif self.is_isolated or not self._replies:
-            self.posts = {self.rank: post}
+            return replace(status, beat=status.beat + 1, progress=progress % 2**62)
+        if self.role is Role.CANDIDATE:
+            return replace(status, judge=self.rank, beat=status.beat + 1, request="")
+        return None
+
+    def _read_reply(self) -> None:
+        """Take the store's status. Only this makes a rank the judge, or ends that role."""
+        client = self.client
+        self._replies = client.replies
+        self._reply_at = self.clock_s
+        if client.status.beat != self.status.beat:
+            self._status_at = self.clock_s
+        stays_judge = client.status.judge == self.rank and self.role is Role.JUDGE
+        if stays_judge:  # a late reply may lack the present request
+            self.status = replace(self.status, beat=client.status.beat, progress=client.status.progress)
+        else:
+            self.status = client.status
+        self.posts = client.posts
 
     def _answer_request(self) -> None:
         status = self.status
