@@ -451,4 +451,8 @@ class RobustRanks(Base):
         super().teardown()
 
 
-RobustDDPStrategy, *_ = [register_strategy_class(RobustRanks, package) for package in INSTALLED_PACKAGES]
+# Pickles use the longer names. With both packages, `RobustDDPStrategy` is that of `lightning`.
+if "pytorch_lightning" in INSTALLED_PACKAGES:
+    RobustDDPStrategy = RobustDDPStrategy_pytorch_lightning = register_strategy_class(RobustRanks, "pytorch_lightning")
+if "lightning.pytorch" in INSTALLED_PACKAGES:
+    RobustDDPStrategy = RobustDDPStrategy_lightning = register_strategy_class(RobustRanks, "lightning.pytorch")

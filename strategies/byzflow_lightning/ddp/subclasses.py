@@ -1,6 +1,9 @@
-"""Subclasses of each Lightning package's strategy and launcher, and the conversion of existing objects to them."""
+"""Adds byzflow's methods to Lightning's strategies and launchers. A callback cannot replace these objects.
 
-import sys
+Their classes are known only at run time, so each gets a subclass with a mixin then. Pickles, such as those for spawned
+ranks, name it: a module assigns the subclasses of DDPStrategy and of the launcher to one name for each package.
+"""
+
 from abc import ABC
 from importlib import import_module
 from typing import Any
@@ -13,21 +16,21 @@ from byzflow_lightning.packages import INSTALLED_PACKAGES
 from byzflow_lightning.reducer.faults.fault_log import keep_spawned_verdict
 from byzflow_lightning.reducer.step_audit import Record
 
-_SUBCLASSES: dict[type, type] = {}
+_SUBCLASSES: dict[type, type] = {}  # by their base
 
 
-def _define_subclass(name: str, mixin: type, base: type, package: str) -> type:
-    """Define it in the module of the mixin, where spawned ranks look it up."""
-    subclass = _SUBCLASSES[base] = type(name, (mixin, base), {"__doc__": mixin.__doc__})
-    subclass.__module__, subclass.__qualname__ = mixin.__module__, f"{name}_{package.partition('.')[0]}"
-    setattr(sys.modules[mixin.__module__], subclass.__qualname__, subclass)
-    return subclass
+def _create_named_subclass(name: str, mixin: type, base: type, package: str) -> type:
+    """The mixin's module must assign the result to NAME_lightning or NAME_pytorch_lightning."""
+    qualified_name = f"{name}_{package.partition('.')[0]}"
+    attributes = {"__doc__": mixin.__doc__, "__module__": mixin.__module__, "__qualname__": qualified_name}
+    _SUBCLASSES[base] = type(name, (mixin, base), attributes)
+    return _SUBCLASSES[base]
 
 
 def register_strategy_class(mixin: type, package: str) -> type:
     """Return the package's DDPStrategy with the mixin, and register it as "robust_ddp" and its variants."""
     strategies = import_module(f"{package}.strategies")
-    subclass = _define_subclass("RobustDDPStrategy", mixin, strategies.DDPStrategy, package)
+    subclass = _create_named_subclass("RobustDDPStrategy", mixin, strategies.DDPStrategy, package)
     description = "DDP that withstands one malicious or broken rank"
     for name, method in (("robust_ddp", "popen"), ("robust_ddp_spawn", "spawn"), ("robust_ddp_notebook", "fork")):
         strategies.StrategyRegistry.register(name, subclass, description, override=True, f=1, start_method=method)
@@ -86,5 +89,12 @@ def keep_results(owner: Any, record: Record, verdict: Verdict | None) -> None:
     keep_spawned_verdict(owner.reducer.fault_log, verdict)
 
 
-for package in INSTALLED_PACKAGES:
-    _define_subclass("Launcher", _RecordLauncherMixin, internals.get_spawning_launcher_class(package), package)
+def _create_launcher_class(package: str) -> type:
+    base = internals.get_spawning_launcher_class(package)
+    return _create_named_subclass("Launcher", _RecordLauncherMixin, base, package)
+
+
+if "pytorch_lightning" in INSTALLED_PACKAGES:
+    Launcher_pytorch_lightning = _create_launcher_class("pytorch_lightning")
+if "lightning.pytorch" in INSTALLED_PACKAGES:
+    Launcher_lightning = _create_launcher_class("lightning.pytorch")
