@@ -113,11 +113,14 @@ class HookWatch:
         # A bucket joins the hooked gradients, or holds any other. Statistics may be larger than a hooked bias.
         buckets = range(max(sizes.values(), default=0), sum(sizes.values()) + 1)
         largest = max((p.numel() for p in self._parameters.values() if p.requires_grad), default=0)
-        return [
-            name
-            for name, sent in messages
-            if sent not in summaries and (sent == sizes[name] or sent in buckets or sent >= largest)
-        ]
+        senders = []
+        for name, sent in messages:
+            if sent in summaries:
+                continue
+            is_bucket = sent in buckets or sent >= largest
+            if sent == sizes[name] or is_bucket:
+                senders.append(name)
+        return senders
 
 
 class _WatchedHook(partial[Any]):
