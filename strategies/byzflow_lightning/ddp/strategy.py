@@ -7,7 +7,7 @@ rank makes the same decisions by itself.
 import sys
 from abc import ABC
 from collections.abc import Iterable, Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from functools import partial, wraps
 from os import PathLike
 from typing import TYPE_CHECKING, Any
@@ -49,7 +49,7 @@ from byzflow_lightning.reducer.faults.fault_log import begin_training, record_en
 from byzflow_lightning.reducer.faults.lasting_error import is_group_error, is_lasting_error
 from byzflow_lightning.reducer.faults.reduction_monitor import WEIGH_EVERY_STEPS
 from byzflow_lightning.reducer.fsdp import is_sharded
-from byzflow_lightning.reducer.rendezvous import leave_other_ranks
+from byzflow_lightning.reducer.rendezvous import IS_ALONE
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
@@ -393,7 +393,7 @@ class RobustRanks(Base):
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Add the aggregator's state to a checkpoint. Every rank must call this."""
         if "optimizer_states" in checkpoint:
-            with leave_other_ranks() if self._has_left_others() else nullcontext():
+            with IS_ALONE.set(self._has_left_others()):
                 checkpoint["byzflow"] = self.reducer.state_dict()
         super().save_checkpoint(checkpoint, *args, **kwargs)
 

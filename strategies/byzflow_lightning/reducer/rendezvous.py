@@ -4,8 +4,6 @@ import inspect
 import signal
 import time
 import traceback
-from collections.abc import Iterator
-from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
@@ -15,16 +13,7 @@ from byzflow.common.torch_internals import get_default_store
 TIMEOUT_S = 15.0
 MAX_POLL_INTERVAL_S = 0.1
 IS_ALONE = ContextVar("is_alone", default=False)
-
-
-@contextmanager
-def leave_other_ranks() -> Iterator[None]:
-    """Let `state_dict` return only what needs no communication, within this block and thread."""
-    token = IS_ALONE.set(True)
-    try:
-        yield
-    finally:
-        IS_ALONE.reset(token)
+"""While it is True, `state_dict` returns only what needs no communication."""
 
 
 def wait_for_ranks(key: str, n: int) -> bool:

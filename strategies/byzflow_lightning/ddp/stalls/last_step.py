@@ -31,7 +31,7 @@ from byzflow_lightning.ddp.stalls import resume
 from byzflow_lightning.ddp.stalls.save_hooks import SaveHooks
 from byzflow_lightning.ddp.stalls.state_copy import Shared, StateCopy
 from byzflow_lightning.ddp.termination import find_requeue_signal
-from byzflow_lightning.reducer.rendezvous import leave_other_ranks
+from byzflow_lightning.reducer.rendezvous import IS_ALONE
 
 log = getLogger("byzflow_lightning")
 NOT_SAVED = "the last step is not saved, and the earlier checkpoint stays: %s"
@@ -201,7 +201,7 @@ class LastStep:
         if self._loader_states:
             checkpoint["loops"]["fit_loop"]["state_dict"]["combined_loader"] = self._loader_states
         if hasattr(trainer.strategy, "completes_gradients"):
-            with leave_other_ranks():
+            with IS_ALONE.set(True):
                 checkpoint["byzflow"] = trainer.strategy.reducer.state_dict()
         return {
             "number": self._point_count,

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from byzflow.common.arrays.numerics import select_lower_median
+
 # The parts, in their order from one exchange of gradients to the next. A wait for other ranks is not compared.
 HOOKS, DATA, FORWARD, BACKWARD, WAIT = range(5)
 PART_NAMES = ("the optimizer and hooks", "data loading", "the forward pass", "the backward pass")
@@ -154,12 +156,12 @@ class SlowRanks:
         variances = np.clip([window.variances for window in windows], 0, 1e9)
         batch_s = float(np.median(means.sum(1)))
         means = means[:, :WAIT]
-        usual = _select_lower_median(means)
+        usual = select_lower_median(means)
         ends = means.cumsum(1)
         # A part may hold a wait for another rank. It then takes longer, but ends no later than at the others.
-        excess = np.minimum(means - usual, ends - _select_lower_median(ends))
+        excess = np.minimum(means - usual, ends - select_lower_median(ends))
         limit = np.maximum(MIN_SHARE_OF_PART * usual, max(MIN_EXCESS_S, MIN_SHARE_OF_BATCH * batch_s))
-        limit = np.maximum(limit, MIN_STANDARD_ERRORS * np.sqrt(2 * _select_lower_median(variances[:, :WAIT])))
+        limit = np.maximum(limit, MIN_STANDARD_ERRORS * np.sqrt(2 * select_lower_median(variances[:, :WAIT])))
         earlier, self._streaks = self._streaks, {}
         is_slow = excess > limit
         for rank, part in np.argwhere(is_slow).tolist():
@@ -176,7 +178,3 @@ class SlowRanks:
                 f"Waiting for {self._name_rank(rank)} took {share:.0%} of the time in steps {first_step} to "
                 f"{windows[0].last_step}: {', and '.join(causes)} on the median rank."
             )
-
-
-def _select_lower_median(table: Any) -> Any:
-    return np.sort(table, axis=0)[(len(table) - 1) // 2]

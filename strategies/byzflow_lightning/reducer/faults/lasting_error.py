@@ -50,7 +50,7 @@ def is_collective_wait(code: CodeType, offset: int) -> bool:
     if not loads or loads[-1].argval != "wait":
         return False
     call = instructions[-1]
-    return call.opname in ("PRECALL", "CALL") and call.arg == 0  # `work.wait()`; Python's own waits have frames
+    return call.opname == "CALL" and call.arg == 0  # `work.wait()`; Python's own waits have frames
 
 
 def is_lasting_error(error: BaseException, device: torch.device) -> bool:

@@ -57,43 +57,28 @@ class Operation(NamedTuple):
     is_product: bool
 
 
-class _Kind(NamedTuple):
-    name: str
-    is_compared: bool
-    is_minor: bool
-    is_product: bool
-    is_view: bool
-    is_collective: bool
-    is_random: bool
-    has_masks: bool
-    result_count: int  # further results are statistics or workspaces, which a kernel need not fill
-    argument_names: list[str]
-    written_names: list[str]
+class _Kind:
+    """What a replay must know of an operator of torch."""
+
+    def __init__(self, operator: Any) -> None:
+        name, self.argument_names, self.written_names = torch_internals.read_operator_schema(operator)
+        self.name = name.strip("_")
+        stem, is_backward = re.subn(r"_backward(_data)?$", "", self.name)
+        self.is_product = PRODUCTS.fullmatch(stem) is not None
+        self.is_minor = MINOR_OPERATIONS.fullmatch(stem) is not None
+        is_known = self.is_product or self.is_minor or NORMS.fullmatch(stem) is not None
+        if "batch_norm" in name:  # it does not declare these writes
+            self.written_names = [*self.written_names, "running_mean", "running_var"]
+        self.is_compared = is_known and operator.namespace == "aten" and "out" not in self.written_names
+        self.is_view = operator.is_view
+        self.is_collective = "c10d" in operator.namespace
+        self.is_random = torch.Tag.nondeterministic_seeded in operator.tags
+        self.has_masks = "softmax" in name or "attention" in name
+        # Further results are statistics or workspaces, which a kernel need not fill.
+        self.result_count = 3 if is_backward else 1
 
 
-@cache
-def _classify(operator: Any) -> _Kind:
-    name, argument_names, written_names = torch_internals.read_operator_schema(operator)
-    name = name.strip("_")
-    stem, is_backward = re.subn(r"_backward(_data)?$", "", name)
-    is_product = PRODUCTS.fullmatch(stem) is not None
-    is_minor = MINOR_OPERATIONS.fullmatch(stem) is not None
-    is_known = is_product or is_minor or NORMS.fullmatch(stem) is not None
-    if "batch_norm" in name:  # it does not declare these writes
-        written_names = [*written_names, "running_mean", "running_var"]
-    return _Kind(
-        name=name,
-        is_compared=is_known and operator.namespace == "aten" and "out" not in written_names,
-        is_minor=is_minor,
-        is_product=is_product,
-        is_view=operator.is_view,
-        is_collective="c10d" in operator.namespace,
-        is_random=torch.Tag.nondeterministic_seeded in operator.tags,
-        has_masks="softmax" in name or "attention" in name,
-        result_count=3 if is_backward else 1,
-        argument_names=argument_names,
-        written_names=written_names,
-    )
+_classify = cache(_Kind)
 
 
 class OperationTrace(torch_internals.DispatchMode):  # type: ignore[no-untyped-call]
