@@ -31,19 +31,17 @@ class HeldBuckets:
     def __call__(self, bucket: Any) -> torch.futures.Future[Tensor]:
         result = make_future(bucket.buffer().device)
         self._held.append((bucket, result))
-        if bucket.is_last():
-            held, self._held = self._held, []
-            self._reduce_held(held)
-        return result
-
-    def _reduce_held(self, held: list[tuple[Any, torch.futures.Future[Tensor]]]) -> None:
+        if not bucket.is_last():
+            return result
+        held, self._held = self._held, []
         gradients: dict[Tensor, Tensor] = {}
-        for bucket, _ in held:
-            gradients |= view_gradients(bucket)
+        for full, _ in held:
+            gradients |= view_gradients(full)
         self._change_gradient(gradients)
-        reductions = [self._reduce_bucket(bucket) for bucket, _ in held]  # a robust one ends with the last bucket
-        for (_, result), reduction in zip(held, reductions, strict=True):
-            result.set_result(reduction.wait())
+        reductions = [self._reduce_bucket(full) for full, _ in held]  # a robust one ends with the last bucket
+        for (_, future), reduction in zip(held, reductions, strict=True):
+            future.set_result(reduction.wait())
+        return result
 
 
 def intercept_gradients(ddp: DistributedDataParallel, reducer: RobustReducer | None, change: ChangeGradient) -> None:

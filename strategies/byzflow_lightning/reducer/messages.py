@@ -15,6 +15,7 @@ MIN_LIMIT_BYTES = 1 << 20  # any rank may send this much
 MAX_SIZE_RATIO = 100
 LENGTH_BYTES = 8
 DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
+_make_decoder: Any = cache(msgspec.msgpack.Decoder)  # one for each schema
 
 
 def exchange_messages(message: Any, schema: Any, f: int, group: dist.ProcessGroup, device: torch.device) -> list[Any]:
@@ -49,11 +50,6 @@ def transpose_tables(tables: list[Tensor], group: dist.ProcessGroup, device: tor
 
 def _pad_bytes(data: bytes, size: int) -> Tensor:
     return torch.frombuffer(bytearray(data[:size].ljust(size, b"\0")), dtype=torch.uint8)
-
-
-@cache
-def _make_decoder(schema: Any) -> msgspec.msgpack.Decoder[Any]:
-    return msgspec.msgpack.Decoder(schema)
 
 
 def _decode_or_none(data: bytes, schema: Any) -> Any:
