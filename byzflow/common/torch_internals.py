@@ -90,6 +90,7 @@ TRAINER_ATTRIBUTE = "_trainer"
 
 It is here because the core trains such modules too. `byzflow_lightning.internals` checks the name.
 """
+disable_compiler: Any = torch.compiler.disable  # torch does not annotate it
 
 
 def check_torch(*, distributed: bool = False) -> None:
@@ -436,7 +437,6 @@ def call_before_functional_collectives(prefixes: tuple[str, ...], callback: Call
     These operators call their process group from C++, also in compiled code.
     """
     extension: Any = torch._C
-    disable: Any = torch.compiler.disable
     later_keys = extension._dispatch_keyset_full_after(extension.DispatchKey.BackendSelect)
 
     def call_and_redispatch(operator: Any, keys: Any, *args: Any, **kwargs: Any) -> Any:
@@ -451,7 +451,8 @@ def call_before_functional_collectives(prefixes: tuple[str, ...], callback: Call
         if namespace == "_c10d_functional" and name.startswith(prefixes):
             packet, _, overload = name.partition(".")
             operator = getattr(getattr(torch.ops._c10d_functional, packet), overload or "default")
-            library.impl(name, partial(disable(call_and_redispatch), operator), "BackendSelect", with_keyset=True)
+            kernel = partial(disable_compiler(call_and_redispatch), operator)
+            library.impl(name, kernel, "BackendSelect", with_keyset=True)
     return library
 
 

@@ -57,7 +57,6 @@ class HookWatch:
             self._wrap_hooks()
 
     def _wrap_hooks(self) -> None:
-        disable: Any = torch.compiler.disable  # a compiled step may call `backward`
         for name, parameter in self._parameters.items():
             if is_dense(parameter):
                 self._storages[parameter.untyped_storage().data_ptr()].append(parameter)
@@ -65,7 +64,8 @@ class HookWatch:
                 for key, hook in list(table.items()):
                     original = hook.args[2] if isinstance(hook, _WatchedHook) else hook  # as of an earlier training
                     if not _is_own_hook(original):
-                        table[key] = _WatchedHook(disable(_call_hook), weakref.ref(self), name, original)
+                        call_hook = torch_internals.disable_compiler(_call_hook)  # a compiled step may call `backward`
+                        table[key] = _WatchedHook(call_hook, weakref.ref(self), name, original)
                         self._wrapped.append((table, key, table[key]))
 
     def _run_hook(self, name: str, hook: Callable[..., Any], *args: Any) -> Any:

@@ -5,9 +5,7 @@ from contextlib import ExitStack, contextmanager
 from functools import wraps
 from typing import Any, cast
 
-import torch
-
-from byzflow.common.torch_internals import call_before_functional_collectives
+from byzflow.common.torch_internals import call_before_functional_collectives, disable_compiler
 
 METHOD_PREFIXES = ("all", "barrier", "broadcast", "gather", "recv", "reduce", "scatter", "send")
 FUNCTIONAL_PREFIXES = (*METHOD_PREFIXES, "batch_p2p", "irecv", "isend")
@@ -74,5 +72,4 @@ def _wrap_group_method(method: Callable[..., Any]) -> Any:
         note_collective()
         return _run_exchange(method, *args, **kwargs)
 
-    disable: Any = torch.compiler.disable
-    return disable(note_and_run)
+    return disable_compiler(note_and_run)

@@ -14,7 +14,7 @@ from typing import Any, Literal
 import torch
 import torch.distributed as dist
 
-from byzflow.common.torch_internals import get_default_store
+from byzflow.common.torch_internals import disable_compiler, get_default_store
 from byzflow.errors import format_error
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.hooks import Method, Patches, do_nothing, replace_method
@@ -76,8 +76,8 @@ class StallWatch:
 
     def time_method(self, owner: Any, name: str, part: int = WAIT) -> None:
         """Let the time in a method count for a part of the step: by default, as a wait for other ranks."""
-        disable: Any = torch.compiler.disable  # with manual optimization, a compiled step calls this method
-        self._patches.wrap_around(owner, name, disable(partial(self.timer.run_part, part)))
+        # With manual optimization, a compiled step calls this method.
+        self._patches.wrap_around(owner, name, disable_compiler(partial(self.timer.run_part, part)))
 
     def end_own_backward(self) -> None:
         """Note that this rank has its gradients. The rest of the backward pass waits for the others."""
@@ -133,12 +133,12 @@ class StallWatch:
         self._patches.wrap_around(trainer.strategy, "training_step", partial(self.timer.run_part, FORWARD))
         self.time_method(trainer.strategy, "backward", BACKWARD)
         if trainer.strategy.root_device.type != "cpu":
-            disable: Any = torch.compiler.disable
             val_loop = trainer.fit_loop.epoch_loop.val_loop
             self._patches.wrap_around(val_loop, internals.EVALUATION_END_METHOD, self.timer.run_after_mark)
             for layer in trainer.lightning_module.modules():
                 if isinstance(layer, torch.nn.SyncBatchNorm):
-                    self._patches.wrap_around(layer, "forward", disable(partial(self._run_synced_layer, layer)))
+                    run_layer = disable_compiler(partial(self._run_synced_layer, layer))
+                    self._patches.wrap_around(layer, "forward", run_layer)
         for callback in list_exception_checkpoints(trainer):
             self._patches.wrap_around(callback, "on_exception", partial(self._stop_before_checkpoint, callback))
         for thread in internals.list_process_observers():

@@ -24,6 +24,7 @@ from torch import Tensor, nn
 
 from byzflow import Operator
 from byzflow.aggregation.sender_history import declares_history
+from byzflow.common.torch_internals import disable_compiler
 from byzflow.errors import ModelError
 from byzflow_lightning.reducer.buffers.statistics_mean import PEAK_DECAY as STATISTICS_PEAK_DECAY
 from byzflow_lightning.reducer.gathers import all_gather_rows
@@ -96,8 +97,7 @@ def protect_sync_batch_norm(model: nn.Module, settings: SyncSettings) -> None:
     if not layers:
         return
     _SETTINGS.update(dict.fromkeys(layers, settings))
-    disable: Any = torch.compiler.disable
-    nn.SyncBatchNorm.forward = disable(_run_layer)  # type: ignore[method-assign]
+    nn.SyncBatchNorm.forward = disable_compiler(_run_layer)  # type: ignore[method-assign]
     if dist.get_rank() == 0:
         log.warning(
             "SyncBatchNorm withstands broken ranks, but an attacker can influence honest gradients through it: "

@@ -111,8 +111,8 @@ class Replica:
         self._buffers_due = False
         self.buffers.is_broadcast = broadcasts and next(module.buffers(), None) is not None
         if self.buffers.is_broadcast:
-            disable: Any = torch.compiler.disable
-            ddp.register_forward_pre_hook(disable(lambda model, _: self._sync_buffers_before_forward(model)))
+            sync_buffers = torch_internals.disable_compiler(lambda model, _: self._sync_buffers_before_forward(model))
+            ddp.register_forward_pre_hook(sync_buffers)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Become None in a copy or a pickle of the DDP, which has no communication hook either."""

@@ -4,12 +4,11 @@ from functools import cache
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from byzflow.common.torch_internals import count_writes
+from byzflow.common.torch_internals import count_writes, disable_compiler
 
 _COUNTERS: WeakSet[StepCounter] = WeakSet()
 
@@ -51,8 +50,7 @@ class StepCounter:
 
 @cache
 def _register_step_hook() -> None:
-    disable: Any = torch.compiler.disable
-    register_optimizer_step_post_hook(disable(_note_step))
+    register_optimizer_step_post_hook(disable_compiler(_note_step))
 
 
 def _note_step(optimizer: Optimizer, *_: Any) -> None:

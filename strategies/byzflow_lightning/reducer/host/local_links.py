@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.common.text.name_lists import join_names
-from byzflow.common.torch_internals import get_group_timeout
+from byzflow.common.torch_internals import disable_compiler, get_group_timeout
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.host.side_group import compute_maximum
 
@@ -143,8 +143,8 @@ def _open_links(group: dist.ProcessGroup, device: torch.device) -> LocalLinks | 
     def get_timeout_s() -> float:
         return get_group_timeout(reference(), device).total_seconds()
 
-    disable: Any = torch.compiler.disable  # it cannot trace a group's options
-    return LocalLinks(group.rank(), sockets, disable(get_timeout_s), dist.get_process_group_ranks(group))
+    uncompiled = disable_compiler(get_timeout_s)  # it cannot trace a group's options
+    return LocalLinks(group.rank(), sockets, uncompiled, dist.get_process_group_ranks(group))
 
 
 def _connect_ranks(prefix: str, rank: int, n: int, sockets: Sockets, stack: ExitStack) -> Iterator[bool]:

@@ -104,8 +104,7 @@ class UncompiledHook:
     """A forward hook that calls a function outside of compiled code. In a pickle or copy, it does nothing."""
 
     def __init__(self, function: Callable[..., None]) -> None:
-        disable: Any = torch.compiler.disable
-        self._function = disable(function)
+        self._function = torch_internals.disable_compiler(function)
 
     def __call__(self, *arguments: Any) -> None:
         self._function(*arguments)
@@ -125,8 +124,7 @@ class _RecordingForward:
         self._is_installed = False
         self._call: OwnCall | None = None
         self._compiled_call: tuple[Any, ...] | None = None
-        disable: Any = torch.compiler.disable
-        self._keep_uncompiled = disable(self._keep_call)
+        self._keep_uncompiled = torch_internals.disable_compiler(self._keep_call)
 
     def install(self) -> bool:
         """Return False for a module that has a wrapper under another name."""

@@ -170,8 +170,7 @@ class ReplayCheck:
         self._unusual_places: set[int] = set()  # where it has lost a vote even after a repetition
         training = replay_log.fault_log.training
         self._coverage = training.replay_coverage = training.replay_coverage or ReplayCoverage()
-        disable: Any = torch.compiler.disable
-        self.end_backward = disable(hide_collectives(self._end_backward))
+        self.end_backward = torch_internals.disable_compiler(hide_collectives(self._end_backward))
 
     def release(self) -> None:
         self._recorder.release()
