@@ -1,5 +1,7 @@
 """The main process gets the record and the verdict of the ranks that its Trainer has spawned."""
 
+import pickle
+from importlib import import_module
 from pathlib import Path
 
 import lightning.pytorch as pl
@@ -47,3 +49,12 @@ def test_the_record_of_spawned_ranks_reaches_the_main_process(tmp_path: Path) ->
     assert record.rejected[2] == 2
     assert "rank 2" in str(make_verdict(trainer.strategy))
     assert torch.isfinite(module.net.weight).all()
+
+
+@pytest.mark.parametrize("package", ["lightning.pytorch", "pytorch_lightning"])
+def test_a_pickle_finds_the_classes_of_the_strategy_and_its_launcher(package: str) -> None:
+    trainer = import_module(package).Trainer(accelerator="cpu", devices=3, strategy="robust_ddp_spawn", logger=False)
+    suffix = package.partition(".")[0]
+    for part, name in ((trainer.strategy, "RobustDDPStrategy"), (trainer.strategy.launcher, "Launcher")):
+        assert type(part).__qualname__ == f"{name}_{suffix}"
+        assert pickle.loads(pickle.dumps(type(part))) is type(part)
