@@ -21,7 +21,6 @@ from byzflow.actors.remote import LinkWorker
 from byzflow.actors.rpc import RESULT
 from byzflow.transport.link import Frame, Unreadable
 from byzflow.transport.memory_link import MAX_MESSAGE_BYTES, ProcessLink
-from byzflow.transport.objects import unpickle_frame
 
 
 class WorkerThread(Executor):
@@ -88,9 +87,9 @@ class WorkerThread(Executor):
 
     def _read_frame(self, message: bytes) -> Frame:
         async def read_on_main_thread() -> Frame:  # some modules can be imported only there
-            return unpickle_frame(message, ())
+            return self._link.read_bypassed(message)
 
-        frame = unpickle_frame(message, ())
+        frame = self._link.read_bypassed(message)
         if isinstance(frame.body, Unreadable):
             return asyncio.run_coroutine_threadsafe(read_on_main_thread(), self._loop).result()
         return frame

@@ -1,7 +1,7 @@
 """Labelled data by name, split into training and test sets. Nothing is ever downloaded."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -124,9 +124,21 @@ def get_site_findings(split: Split) -> SiteFindings:
     return split._findings or SiteFindings()
 
 
+def attach_site_findings(split: Split, findings: SiteFindings) -> Split:
+    return replace(split, _findings=findings)
+
+
 def list_site_files(split: Split) -> tuple[str, ...]:
     """Return the names of the training files, if each is a site."""
     return split.group_names if split._are_groups_files else ()
+
+
+def mark_groups_as_files(split: Split) -> Split:
+    return replace(split, _are_groups_files=True)
+
+
+def attach_people(split: Split, people: NDArray[np.int64] | None) -> Split:
+    return replace(split, _people=people)
 
 
 def _to_float_tensor(name: str, values: Any) -> Tensor:

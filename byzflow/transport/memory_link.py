@@ -111,6 +111,9 @@ class ProcessLink(Link):
                     self._mirror.map_slot(slot, fd)
                 return self._read_frame(kind, slot, count, message[HEADER.size :])
 
+    def read_bypassed(self, head: bytes) -> Frame:
+        return unpickle_frame(head, ())
+
     def _read_frame(self, kind: int, slot: int, count: int, description: bytes) -> Frame:
         """`description` has the sizes of `count` buffers, and then the pickle."""
         if kind == SMALL:

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from byzflow.errors import DataError, SpecError, suggest_names
 from byzflow.layout import create_on_cpu
-from byzflow.learning.datasets import SiteFindings, Split
+from byzflow.learning.datasets import SiteFindings, Split, attach_people, attach_site_findings, mark_groups_as_files
 from byzflow.learning.description.encoding import (
     Findings,
     encode_inputs,
@@ -189,9 +189,10 @@ def _read_cached(
             f"of all sites: {DESCRIBE_STEP}"
         )
     units = tuple(odd.finding for odd in odd_units[:MAX_NAMED_UNITS])
-    site_findings = SiteFindings(units, refusal and f"{path}: {refusal}")
-    train_people = None if held_people is None else held_people[rows]
-    return replace(split, _people=train_people, _are_groups_files=samples.are_groups_files, _findings=site_findings)
+    split = attach_site_findings(split, SiteFindings(units, refusal and f"{path}: {refusal}"))
+    if samples.are_groups_files:
+        split = mark_groups_as_files(split)
+    return split if held_people is None else attach_people(split, held_people[rows])
 
 
 def _split_samples(samples: Samples, people: Indices | None, seed: int, share: float) -> tuple[Indices, Indices]:

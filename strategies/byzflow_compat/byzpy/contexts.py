@@ -65,8 +65,17 @@ class NodeContext(ABC):
         return self._own_mailbox
 
     def _put(self, message: Message) -> None:
-        """Put a message into the mailbox, past the network. Raises MailboxFull."""
         self._get_mailbox().put(message)
+
+
+def put_message(context: NodeContext, message: Message) -> None:
+    """Put a message into the mailbox of a context, past its network. Raises MailboxFull."""
+    context._put(message)
+
+
+def end_waiting_calls(context: NodeContext) -> None:
+    """End the calls that wait at a context's mailbox, and all later ones, by Stopped."""
+    context._get_mailbox().stop()
 
 
 class InProcessContext(NodeContext):
@@ -108,7 +117,7 @@ class InProcessContext(NodeContext):
 
     async def shutdown(self) -> None:
         """Leave the network. May be called twice."""
-        self._get_mailbox().stop()
+        end_waiting_calls(self)
 
     def _get_mailbox(self) -> Mailbox:
         if self._node is None:

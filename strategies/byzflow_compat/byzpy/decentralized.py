@@ -17,7 +17,7 @@ from byzflow.peers.network.messages import NodeId
 from byzflow.topology.repair import remove_node
 from byzflow.topology.topology import Source, Topology, topology
 from byzflow_compat.byzpy.applications import NodeApplication
-from byzflow_compat.byzpy.contexts import InProcessContext, NodeContext
+from byzflow_compat.byzpy.contexts import InProcessContext, NodeContext, end_waiting_calls, put_message
 from byzflow_compat.byzpy.conventions import InvalidId, accept_alias
 from byzflow_compat.byzpy.steps import MessageAwareNodeScheduler
 
@@ -91,7 +91,7 @@ class _Inbox(Mailbox):
         self._node = node
 
     def put(self, message: Message) -> None:
-        self._node.context._put(message)
+        put_message(self._node.context, message)
 
     async def take(
         self, type: str | None = None, timeout: float | None = None, fits: MessageFilter = lambda message: True
@@ -169,7 +169,7 @@ class DecentralizedNode:
         await asyncio.gather(*others, return_exceptions=True)
         await self.context.shutdown()
         if _has_own_transport(self.context):
-            self.context._get_mailbox().stop()  # ends the calls that wait there
+            end_waiting_calls(self.context)
         await self.application.shutdown()
 
     async def send_message(self, to_node_id: NodeId, message_type: str, payload: Any) -> None:
@@ -203,7 +203,7 @@ class DecentralizedNode:
         Raises the handler's error, and MailboxFull.
         """
         if self.context.there is not None or message_type not in self._handlers:
-            self.context._put(Message(message_type, payload, from_node_id))
+            put_message(self.context, Message(message_type, payload, from_node_id))
         else:
             await self._call_handler(from_node_id, message_type, payload)
 
