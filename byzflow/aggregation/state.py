@@ -27,6 +27,7 @@ from byzflow.common.system import sync_folder
 from byzflow.engine.extras import PerRow
 from byzflow.errors import ByzflowError, CheckpointError, NewerFormat, NotWritten, format_error
 from byzflow.layout import create_on_cpu
+from byzflow.upgrade.files import decode_bare_tensors, decode_table
 
 State = Mapping[str, Any]
 FORMAT = f"byzflow checkpoint {formats.CHECKPOINT}"
@@ -196,10 +197,8 @@ def read_state_file(path: Path) -> dict[str, Any]:
     except (OSError, SafetensorError) as error:
         raise CheckpointError(f"{path} is not a checkpoint: {error}") from None
     if not meta and any(SEPARATOR in name for name in tensors):
-        from byzflow.checkpoints.upgrade import decode_bare_tensors
-
         with as_checkpoint_error(path):
-            return decode_bare_tensors(tensors)
+            return decode_bare_tensors(tensors, ByNode)
     kind, _, number = str(meta.get("format")).rpartition(" ")
     if kind != FORMAT.rpartition(" ")[0] or not number.isdecimal() or "tree" not in meta:
         raise CheckpointError(f"{path} is not a checkpoint of byzflow: its format is {meta.get('format')!r}")
@@ -320,9 +319,7 @@ def _decode_tree(value: Any, tensors: Mapping[str, Tensor]) -> Any:
         case {"$nodes": [*nodes], "column": column}:
             return ByNode(zip(nodes, _decode_column(column, tensors), strict=True))
         case {"$nodes": _}:
-            from byzflow.checkpoints.upgrade import decode_table
-
-            return decode_table(value, lambda child: _decode_tree(child, tensors))
+            return ByNode(decode_table(value, lambda child: _decode_tree(child, tensors)))
         case dict():
             return {key: _decode_tree(child, tensors) for key, child in value.items()}
     return value

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.aggregation.state import as_checkpoint_error, has_checkpoint, load_state, read_state_file, save_state
-from byzflow.aggregation.upgrade.servers import infer_trained_more
 from byzflow.checkpoints.exclusions import EXCLUDED, describe_exclusions
 from byzflow.checkpoints.global_model import GLOBAL_MODEL_FILE, encode_global_model
 from byzflow.checkpoints.history_file import EARLIER, get_history_path
@@ -28,6 +27,7 @@ from byzflow.checkpoints.run_folder import (
     read_exclusions,
     read_suspect_history,
 )
+from byzflow.checkpoints.upgrade import infer_trained_more
 from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import link_or_copy, replace_file
 from byzflow.common.system import sync_folder

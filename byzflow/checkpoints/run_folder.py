@@ -18,6 +18,7 @@ from byzflow.checkpoints.exclusions import EXCLUDED
 from byzflow.checkpoints.history_file import HistoryFile, get_history_path
 from byzflow.checkpoints.lock import RunLock, identify_version
 from byzflow.checkpoints.outputs import record_outputs
+from byzflow.checkpoints.upgrade import infer_exclusions, upgrade_checkpoint
 from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import link_or_copy
 from byzflow.errors import CheckpointError, FederationError, NewerFormat, NotWritten
@@ -141,8 +142,6 @@ class RunFolder:
 
     def _keep_earlier_checkpoint(self) -> None:
         """Give the checkpoint of an earlier run a second name. Flower has none, since it always resumes."""
-        from byzflow.checkpoints.upgrade import upgrade_checkpoint
-
         file = self.file
         if not files.has_checkpoint(file):
             return
@@ -228,9 +227,9 @@ def read_suspect_history(saved: Mapping[str, Any]) -> SuspectHistory | None:
 
 def read_exclusions(saved: Mapping[str, Any]) -> dict[str, str]:
     """Return the result of `describe_exclusions` in a checkpoint."""
-    from byzflow.aggregation.upgrade.servers import infer_exclusions
-
-    return dict(saved[EXCLUDED]) if EXCLUDED in saved else dict.fromkeys(infer_exclusions(saved), "")
+    if EXCLUDED in saved:
+        return dict(saved[EXCLUDED])
+    return dict.fromkeys(infer_exclusions(saved, read_suspect_history(saved)), "")
 
 
 def select_outdated_rounds(rounds: Collection[int], newest: int) -> list[int]:

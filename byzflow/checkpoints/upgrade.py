@@ -1,48 +1,17 @@
-"""Reads the checkpoints of federations that earlier releases wrote. In format 1, mappings had JSON for keys."""
-
-from __future__ import annotations
+"""Reads the checkpoints that earlier releases wrote. In format 1, mappings had JSON for keys."""
 
 import json
 import re
-import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from byzflow.aggregation.state import NODES, SEPARATOR, ByNode
+from byzflow.aggregation.state import ByNode
 from byzflow.aggregation.upgrade.rules import upgrade_state
-from byzflow.errors import ModelError
+from byzflow.verdicts.rounds import name_node
+from byzflow.verdicts.suspect_history import Suspect, SuspectHistory
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
-    from torch import Tensor
-
-    from byzflow.records.record import RoundRecord
     from byzflow.verdicts.files import RunFile
-    from byzflow.verdicts.suspect_history import SuspectHistory
-
-
-def decode_bare_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
-    """Return the state in a file of the first release, whose tensors' names say where they belong."""
-    state: dict[str, Any] = {}
-    for key, tensor in tensors.items():
-        name, node, kind, leaf = key.split(SEPARATOR)
-        value = tensor.numpy() if kind == "array" else tensor if kind == "tensor" else tensor.item()
-        parent: dict[Any, Any] = state.setdefault(name, ByNode()) if node else state
-        slot: int | str = int(node) if node else name
-        if leaf:
-            parent.setdefault(slot, {})[leaf] = value
-        else:
-            parent[slot] = value
-    return state
-
-
-def decode_table(table: Mapping[str, Any], decode: Callable[[Any], Any]) -> ByNode:
-    """Return a table by node of format 2 or 3. It has pairs of a node and its entry, or all vectors in one tensor."""
-    if "$vectors" not in table:
-        return ByNode({node: decode(entry) for node, entry in table[NODES]})
-    vectors = [part.clone() if len(part) else None for part in decode(table["$vectors"]).split(table["lengths"])]
-    return ByNode(zip(table[NODES], vectors, strict=True))
 
 
 def upgrade_checkpoint(saved: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -81,56 +50,10 @@ def _upgrade_format(saved: Mapping[str, Any]) -> Mapping[str, Any]:
     }
 
 
-def read_writer_state(
-    saved: Mapping[str, Any], model_file: Path, history: Sequence[RoundRecord], warn: Callable[[str], None]
-) -> dict[str, Any]:
-    """Return the state of a `ModelWriter`. Up to 0.16, only the model's file held the best round.
-
-    That file counts unless the checkpoint's metadata or its report of that round show that it is another run's.
-    """
-    from byzflow.learning.trained_model import read_model_file
-
-    state: dict[str, Any] = {"run_id": "true", "choice": "{}", "best_arrays": {}}  # each draft had this id
-    try:
-        arrays, metadata = read_model_file(model_file)
-        best = json.loads(metadata["best"])
-        is_reached = best["rounds"] <= saved["rounds"]
-        is_own = saved.get("metadata", {}).items() <= metadata.items() and not _contradicts_reports(best, history)
-    except ModelError, LookupError, ValueError, TypeError:
-        return state
-    if not is_own:
-        warn(f"{model_file} holds the best round of another run, so only the rounds from now on compete")
-        return state | {"run_id": secrets.token_hex(8)}
-    if not is_reached:  # the run repeats that round
-        return state
-    choice = {"best": best, "cannot_compare": bool(saved.get("outdated_model"))}
-    return state | {"choice": json.dumps(choice), "best_arrays": arrays}
-
-
-def _contradicts_reports(best: Mapping[str, Any], history: Sequence[RoundRecord]) -> bool:
-    name = best["metric"]
-    for report in history:
-        if report.round + 1 != best["rounds"]:
-            continue
-        if best["sites"]:
-            return any(report.sites.get(node, {}).get(name, value) != value for node, value in best["sites"])
-        return bool(report.metrics.get(name, best["value"]) != best["value"])
-    return False
-
-
-def read_exchange(saved: Mapping[str, Any]) -> str:
-    """A checkpoint that names no exchange is from a release that took gradients where the aggregator has no f."""
-    has_f = re.search(r"\bf=[1-9]", str(saved.get("aggregator", "")))
-    return str(saved.get("exchange", "updates" if has_f else "gradients"))
-
-
 def rebuild_suspect_history(
     saved: Mapping[str, Any], run: RunFile | None, note: Callable[[str], None]
 ) -> SuspectHistory:
     """Return the history of a checkpoint of version 0.4: from the run's rounds, or else from its last evidence."""
-    from byzflow.verdicts.rounds import name_node
-    from byzflow.verdicts.suspect_history import Suspect, SuspectHistory
-
     if run is not None:
         return SuspectHistory.from_rounds(run.rounds)
     note("A checkpoint of byzflow 0.4 does not record exclude_nodes: keep the ids that your run has there.")
@@ -167,3 +90,30 @@ def _decode_node_keys(entries: Mapping[str, Any]) -> ByNode:
 def _upgrade_memory(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the state of an aggregator: each part is for "all" nodes, or has an entry for each."""
     return {name: part["all"] if "all" in part else _decode_node_keys(*part.values()) for name, part in state.items()}
+
+
+def infer_exclusions(saved: Mapping[str, Any], history: SuspectHistory | None) -> list[str]:
+    """Return the excluded ids in a checkpoint of up to 0.17: from its notes, or else from the text of its setting."""
+    if history is not None and history.excluded:
+        return history.excluded
+    settings = saved.get("settings", {})
+    text = settings.get("exclude_nodes", settings.get("federation.exclude_nodes", ""))
+    return re.findall(r"(\d+)[],)]", text)  # a long text is cut, perhaps within an id
+
+
+def infer_trained_more(other: Mapping[str, Any], own: Mapping[str, Any]) -> bool:
+    """Compare two checkpoints of one run, of which one counts no discarded rounds, as those of 0.4."""
+    other_releases = _count_releases(other)
+    if other_releases:
+        return other_releases > _count_releases(own)
+    if "notes" not in other or "notes" not in own:  # only a later start can have turned keep_checkpoints off
+        return "notes" in own
+    if "abandoned" in own:  # it has not trained since the rollback, and has the time of its kept round
+        return False
+    return bool(other["notes"]["time"] > own["notes"]["time"])
+
+
+def _count_releases(saved: Mapping[str, Any]) -> int:
+    """Return the number of noisy models that Flower's own accountant has counted; 0 with another one."""
+    compositions = json.loads(saved.get("accountant") or "{}").get("compositions", ())
+    return sum(int(composition["count"]) for composition in compositions)

@@ -13,22 +13,21 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from copy import deepcopy
 from dataclasses import MISSING, replace
 from functools import cached_property, partial
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from byzflow import __version__
 from byzflow.api import aggregate
+from byzflow.cli import import_runtime_part
 from byzflow.cli.doctor_check import Absent, Check, WrongResult, describe_error, run_check
 from byzflow.common.devices import CPU, choose_device, describe_device, list_gpus
 from byzflow.common.randomness import seed_global_rngs
 from byzflow.engine.passes.with_triton import cuda
 from byzflow.errors import SpecError
-from byzflow.federation import AttackNode, Federation, LearnerNode
 from byzflow.layout import supports_float64
 from byzflow.operators import Operator
 from byzflow.parameters import list_parameters
@@ -135,19 +134,6 @@ def _call_operator(operator: Operator, rows: Tensor, device: torch.device, has_n
     return value
 
 
-def _train(device: torch.device) -> Tensor:
-    """Return by how much the weights change in a federation of six honest nodes and an attacker."""
-    with seed_global_rngs(0):
-        x = torch.randn(6, 1024, 16)
-        y = x[..., :4].argmax(2)
-        start = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 4))
-    models = [deepcopy(start).to(device) for _ in x]
-    nodes: list[Any] = [LearnerNode(model, (x[k], y[k]), batch_size=512, seed=k) for k, model in enumerate(models)]
-    Federation([*nodes, AttackNode("sign_flip")], "star", "momentum | arc | caf", 1).train(ROUNDS)
-    before, after = (nn.utils.parameters_to_vector(model.parameters()).detach() for model in (start, models[0]))
-    return after - before.to(device)
-
-
 class _DeviceChecks:
     """The probes of one GPU, which share a time limit."""
 
@@ -203,10 +189,11 @@ class _DeviceChecks:
 
     def compare_training(self) -> str:
         self._check_deadline()
-        expected = _train(CPU)
+        train = import_runtime_part("doctor").train
+        expected = train(CPU, ROUNDS)
         if not expected.any():
             raise WrongResult("the weights do not change on the CPU")
-        difference = compare_results(_train(self.device), expected, self.device)
+        difference = compare_results(train(self.device, ROUNDS), expected, self.device)
         return f"{ROUNDS} rounds under attack agree with the CPU to {difference:.0e}"
 
     @cached_property

@@ -13,13 +13,10 @@ from byzflow.aggregation.state import ByNode, as_checkpoint_error, read_state_fi
 from byzflow.checkpoints import global_model, outputs, run_folder
 from byzflow.checkpoints.history_file import EARLIER
 from byzflow.checkpoints.run_folder import FLOWER_FILE, NOTES, SUSPECT_HISTORY, list_kept_rounds
+from byzflow.cli import import_runtime_part
 from byzflow.common.files.lookup import is_regular_file
 from byzflow.common.text.name_lists import join_names
-from byzflow.errors import CheckpointError, ModelError, SpecError, sanitize_line
-from byzflow.federation.runtime.checkpoint import DATA_DIGEST
-from byzflow.federation.runtime.run_saver import MODEL_WRITER
-from byzflow.federation.runtime.stored_history import make_empty_rows
-from byzflow.learning.trained_model import read_model_file
+from byzflow.errors import CheckpointError, SpecError, sanitize_line
 from byzflow.verdicts.identities import MAX_LISTED_SITES, list_spellings
 from byzflow.verdicts.suspect_history import Member, SuspectHistory
 
@@ -59,6 +56,7 @@ class Footprint:
     ) -> None:
         self._checkpoint = checkpoint
         self._names = names
+        self._runtime = None if checkpoint.name == FLOWER_FILE else import_runtime_part("rewind")
         self._kept = list_kept_rounds(checkpoint)
         members = [history.members[node] for node in names if node in history.members]
         reasons = {}
@@ -66,9 +64,10 @@ class Footprint:
             self._notes = dict(saved.get(NOTES, {}))
             rounds = [int(saved.get("rounds", 0)), *self._kept]
             last_round = max(rounds)
-            if _has_inferred_scales(saved.get("settings", {})) and set(names).difference(history.outside_schema):
+            has_inferred_scales = self._runtime is not None and self._runtime.has_inferred_scales(saved)
+            if has_inferred_scales and set(names).difference(history.outside_schema):
                 reasons[0] = "its column summaries have set the model's schema and scales, before round 1"
-            if saved and self._has_unsaved_model(saved):
+            if saved and (self._runtime or global_model).has_unsaved_model(checkpoint, saved):
                 reasons[last_round + 1] = f"no checkpoint records who trained the model file after round {last_round}"
         if history.last_round < last_round:
             reasons[history.last_round + 1] = f"no readable checkpoint records round {history.last_round + 1}"
@@ -83,14 +82,6 @@ class Footprint:
         self._first_round = min([*reasons, *(member.first_round for member in members)], default=math.inf)
         if self._is_named_in_advance():
             self._first_round = min(self._first_round, 1)
-
-    def _has_unsaved_model(self, saved: Mapping[str, Any]) -> bool:
-        if self._checkpoint.name == FLOWER_FILE:
-            return global_model.has_unsaved_model(self._checkpoint, saved)
-        with suppress(ModelError, KeyError):
-            rounds = int(read_model_file(Path(self._notes["model_file"]))[1]["rounds"])
-            return rounds > max([int(saved["rounds"]), *run_folder.read_abandoned(saved)])
-        return False
 
     def _is_named_in_advance(self) -> bool:
         """Return whether the rounds before it joined have a site's name, as the reports of `byzflow node` do."""
@@ -145,25 +136,13 @@ class Footprint:
                 memory[key] = ByNode({node: entry for node, entry in table.items() if str(node) not in self._names})
         if CONTRIBUTIONS in memory:
             memory[CONTRIBUTIONS] = Sums(memory[CONTRIBUTIONS]).state_dict()  # it names only the clients with a sum
-        if self._checkpoint.name == FLOWER_FILE:
+        if self._runtime is None:
             saved["metrics"] = "{}"
-            return True
-        saved["history"] = json.dumps(make_empty_rows(range(saved["rounds"])))
-        if writer := saved.get(MODEL_WRITER):
-            choice = json.loads(writer["choice"])
-            judges = [str(node) for key in ("best", "last") if choice.get(key) for node, _ in choice[key]["sites"]]
-            if self._names.keys() & judges:
-                writer.update(choice="{}", best_arrays={})
+        else:
+            self._runtime.erase_metrics(saved, self._names.keys())
         return True
 
 
 def _get_memory(saved: Mapping[str, Any]) -> dict[str, Any]:
     memory: dict[str, Any] = saved.get("kept", saved).get("memory", {})
     return memory
-
-
-def _has_inferred_scales(settings: Mapping[str, Any]) -> bool:
-    """Return whether the inputs of a federation's model are scaled by the sites' data. Each setting is a `repr`."""
-    name = settings.get("data.name", "")
-    has_files = bool(name) and ":" not in name and name != repr(settings.get(DATA_DIGEST))
-    return settings.get("data.standardize") == "True" or (has_files and settings.get("data.description") == "None")

@@ -5,6 +5,7 @@ import re
 
 import click
 
+from byzflow.cli import import_runtime_part
 from byzflow.cli.stdout import json_option, print_result
 from byzflow.errors import UnknownOperator
 
@@ -79,15 +80,15 @@ def _print_keys(as_json: bool) -> None:
     from rich.text import Text
 
     from byzflow.common.text.console import Console
-    from byzflow.config.key_table import describe_keys
 
+    rows = import_runtime_part("list").describe_keys()
     columns = ("key", "type and range", "default", "meaning")
     if as_json:
-        print_result(json.dumps([dict(zip(columns, row, strict=True)) for row in describe_keys()], indent=2))
+        print_result(json.dumps([dict(zip(columns, row, strict=True)) for row in rows], indent=2))
         return
     keys = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 2, 0, 0))
     keys.add_column("key", style="cyan", no_wrap=True)
     keys.add_column("type and meaning")
-    for key, kind, _, meaning in describe_keys():
+    for key, kind, _, meaning in rows:
         keys.add_row(key, Text.assemble((kind, "dim"), "\n", meaning))
     Console(markup=True, highlight=False).print(keys)

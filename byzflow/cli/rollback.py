@@ -17,7 +17,7 @@ from byzflow.checkpoints.rewind import Erase, find_run_checkpoints, has_privacy,
 from byzflow.checkpoints.run_folder import FEDERATION_FILE, FLOWER_FILE, NOTES, list_kept_rounds
 from byzflow.checkpoints.upgrade import add_earlier_members, rebuild_suspect_history
 from byzflow.cli.footprint import Footprint, select_nodes
-from byzflow.cli.runtime.outputs import print_note
+from byzflow.cli.stdout import print_note
 from byzflow.common.text.json_text import json_text
 from byzflow.common.text.terminal import quote_argument
 from byzflow.errors import ByzflowError, CheckpointError, sanitize_line

@@ -1,24 +1,21 @@
 """The live view of a run in a terminal: rounds, curves, and a line for each node."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import partial
 from statistics import fmean
-from typing import TYPE_CHECKING
 
-from rich.console import Group, RenderableType
+from rich.console import Console, Group, RenderableType
 from rich.progress_bar import ProgressBar
+from rich.segment import SegmentLines
 from rich.table import Table
 from rich.text import Text
 
 from byzflow.common.metric_names import drop_recalls, format_recalls
 from byzflow.errors import sanitize_line
-from byzflow.verdicts.rounds import Round, name_node
-
-if TYPE_CHECKING:
-    from byzflow.federation.federation import Federation
+from byzflow.verdicts.files import RunFile
+from byzflow.verdicts.rounds import Round
 
 BARS = "▁▂▃▄▅▆▇█"
 CURVE_WIDTH = 48  # characters
@@ -83,15 +80,6 @@ def _list_round_statuses(rounds: Sequence[Round]) -> Statuses:
     return statuses
 
 
-def list_statuses(federation: Federation) -> Statuses:
-    """Return the states that only a running federation knows: of nodes that are lost, away or restarted."""
-    report = federation.history[-1]
-    statuses = {node: ("connected", event) for node, event in report.events.items() if node not in report.errors}
-    statuses |= dict.fromkeys(report.away, ("away", "skipped the round: churn"))
-    statuses |= {member.id: ("lost", member.lost) for member in federation.members.values() if member.lost}
-    return {name_node(node, report.names.get(node)): status for node, status in statuses.items()}
-
-
 def _make_node_table(rounds: Sequence[Round], statuses: Statuses, max_nodes: int) -> Table:
     """Return a table of the nodes. Those with a problem come first, and of too many others the lowest weights."""
     weights = next((round.weights for round in reversed(rounds) if round.weights), {})
@@ -137,3 +125,17 @@ def _draw_bar(value: float, max_weight: float, width: int = 8) -> str:
     """Return a value as a bar of fixed width, full at `max_weight`."""
     share = value / max_weight if max_weight > 0 and math.isfinite(value) else 0.0
     return ("━" * round(max(0.0, share) * width)).ljust(width)
+
+
+def render_run_file(run: RunFile, console: Console, reserved_lines: int = 0) -> RenderableType:
+    """Return the view with as many participants as the terminal has lines for, above the whole verdict."""
+    if (verdict := run.judge()) is None:
+        return Text("no round has ended")
+    faults = {
+        name: ("suspect", why) for step in run.rounds if run.faults for name, why in (step.suspects or {}).items()
+    }
+    render = partial(render_live_view, run.rounds, None, sanitize_line(run.path.name), faults, unit=verdict.unit)
+    ending = Text(f"\n{verdict}")
+    height = max(0, console.height - reserved_lines - len(console.render_lines(ending)))
+    max_nodes = max(0, height - len(console.render_lines(render(max_nodes=0))))
+    return Group(SegmentLines(console.render_lines(render(max_nodes=max_nodes))[:height], new_lines=True), ending)

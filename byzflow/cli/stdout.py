@@ -2,6 +2,7 @@
 
 import atexit
 import os
+import stat
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
@@ -11,7 +12,7 @@ from typing import Any
 
 import click
 
-from byzflow.common.text.terminal import CleanStream
+from byzflow.common.text.terminal import CleanStream, escape_controls
 
 Command = Callable[..., Any]
 STDOUT_FD, STDERR_FD = 1, 2
@@ -105,3 +106,17 @@ def _move_descriptor() -> Iterator[CleanStream]:
             with suppress(OSError):
                 old.flush()
             os.dup2(new.fileno(), STDOUT_FD)
+
+
+def print_note(*lines: str) -> None:
+    for text in lines:
+        click.echo(f"byzflow: {text}", err=True)
+
+
+def print_data(text: str) -> None:
+    """Print CSV or JSON. A file gets each cell as it is; a pipe may end in a terminal, so it gets controls escaped."""
+    is_file = False
+    with suppress(OSError):  # a stream without a descriptor
+        is_file = stat.S_ISREG(os.fstat(get_stdout().fileno()).st_mode)
+    stream = CleanStream(get_stdout()).unfiltered
+    click.echo(text if is_file else escape_controls(text), stream, nl=False, color=True)  # else click drops colours

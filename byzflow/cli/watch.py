@@ -6,19 +6,18 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from time import process_time
 from typing import TYPE_CHECKING
 
 import click
 
-from byzflow.cli.runtime.outputs import print_note
+from byzflow.cli.stdout import print_note
 from byzflow.common.text.json_text import json_text
-from byzflow.errors import ByzflowError, sanitize_line
+from byzflow.errors import ByzflowError
 
 if TYPE_CHECKING:
-    from rich.console import Console, RenderableType
+    from rich.console import Console
 
     from byzflow.verdicts.files import RunFile
 
@@ -70,6 +69,7 @@ def _show_live_view(run: RunFile, console: Console) -> None:
     from rich.live import Live
     from rich.text import Text
 
+    from byzflow.cli.run_view import render_run_file
     from byzflow.verdicts.pace import describe_pace
 
     view, shown_pace = None, ""
@@ -78,7 +78,7 @@ def _show_live_view(run: RunFile, console: Console) -> None:
             pace, is_overdue = describe_pace(run.rounds, datetime.now(UTC).timestamp())
             footer = [Text(pace, "yellow" if is_overdue else "dim")] if pace else []
             if has_changed:
-                view = _render_run(run, console, PACE_LINES if pace else 0)
+                view = render_run_file(run, console, PACE_LINES if pace else 0)
             if view is not None and (has_changed or pace != shown_pace):
                 live.update(Group(view, *footer), refresh=True)
             shown_pace = pace
@@ -96,23 +96,3 @@ def _print_verdicts(run: RunFile, as_json: bool) -> None:
         if is_overdue and not was_overdue:
             print_note(pace)
         was_overdue = is_overdue
-
-
-def _render_run(run: RunFile, console: Console, reserved_lines: int = 0) -> RenderableType:
-    """Return the view with as many participants as the terminal has lines for, above the whole verdict."""
-    from rich.console import Group
-    from rich.segment import SegmentLines
-    from rich.text import Text
-
-    from byzflow.cli.run_view import render_live_view
-
-    if (verdict := run.judge()) is None:
-        return Text("no round has ended")
-    faults = {
-        name: ("suspect", why) for step in run.rounds if run.faults for name, why in (step.suspects or {}).items()
-    }
-    render = partial(render_live_view, run.rounds, None, sanitize_line(run.path.name), faults, unit=verdict.unit)
-    ending = Text(f"\n{verdict}")
-    height = max(0, console.height - reserved_lines - len(console.render_lines(ending)))
-    max_nodes = max(0, height - len(console.render_lines(render(max_nodes=0))))
-    return Group(SegmentLines(console.render_lines(render(max_nodes=max_nodes))[:height], new_lines=True), ending)

@@ -1,4 +1,4 @@
-"""The global random generators of torch, numpy and Python, which users' code draws from."""
+"""The global random generators of torch, numpy and Python, which users' code draws from, and seeds by name."""
 
 import random
 from collections.abc import Iterator, Sequence
@@ -14,6 +14,14 @@ from byzflow.common.torch_internals import keep_queued_seeds
 
 _GLOBAL_RNG_LOCK = RLock()  # other threads would draw from the same generators
 _BORROWED_LOCK: ContextVar[RLock] = ContextVar("byzflow_rng_lock")
+
+
+def derive_seed(seed: int, name: str, count: int) -> int:
+    """Return a seed below 2^63 for each (seed, name, count)."""
+    mixed = seed
+    for word in (*name.encode(), count):
+        mixed = (mixed * 6364136223846793005 + word + 1442695040888963407) % 2**63
+    return mixed
 
 
 @contextmanager

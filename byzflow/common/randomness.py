@@ -10,16 +10,10 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
-from byzflow.common.global_rngs import fork_global_rngs
-from byzflow.operators import seeded
+from byzflow.common.global_rngs import derive_seed, fork_global_rngs
 
 MERSENNE_WORDS = 624  # the state of all three generators
 TORCH_HEADER_BYTES = 24  # in the state of torch's CPU generator, before these words of 8 bytes each
-
-
-def derive_seed(seed: int, name: str, count: int) -> int:
-    """Return a seed below 2^63 for each (seed, name, count)."""
-    return seeded(seed, name, count).initial_seed()
 
 
 @contextmanager
@@ -51,7 +45,7 @@ def derive_global_rngs(seed: int | None, name: str, count: int) -> Iterator[None
 def make_generator(seed: int | None, name: str, count: int) -> torch.Generator:
     """Return a generator for each (seed, name, count). Without a seed, nobody can repeat it."""
     if seed is not None:
-        return seeded(seed, name, count)
+        return torch.Generator().manual_seed(derive_seed(seed, name, count))
     generator = torch.Generator()
     randomize_generator(generator)
     return generator

@@ -8,8 +8,8 @@ from statistics import fmean, stdev
 from byzflow.common.metric_names import compute_sort_key, hides_rare_classes
 from byzflow.errors import SpecError, suggest_names
 from byzflow.experiments.plan import Plan, PlannedRun
+from byzflow.pages.tables import METRIC, SUCCESS, Mean, Style
 
-METRIC, SUCCESS = "accuracy", "attack_success"
 MORE_METRICS = "runs that have only accuracy and loss get all metrics by `byzflow sweep --again`"
 MAX_WILDCARDS = 3
 T_QUANTILES = (4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262)
@@ -88,6 +88,10 @@ def compute_merit(runs: Sequence[Series], name: str, best_by: str) -> float:
 def compute_mean(values: Sequence[float]) -> float:
     """Return the mean, also of runs that diverged."""
     return fmean(values) if math.isfinite(sum(values)) else sum(values)
+
+
+def average_seeds(values: Sequence[float], has_unit: bool = False, style: Style = Style()) -> Mean:
+    return Mean(compute_mean(values), compute_margin(values, style.spread), has_unit, tuple(values), style)
 
 
 def shows_spread(seeds: int, spread: str) -> bool:

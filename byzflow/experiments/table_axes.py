@@ -6,15 +6,7 @@ from typing import Any
 
 from byzflow.errors import SpecError, suggest_names
 from byzflow.experiments.plan import Plan
-
-Point = tuple[Any, ...]
-"""A value of each of some axes."""
-
-
-def shorten_key(key: str) -> str:
-    """Return the last part of a dotted key, or its table if that part is "name"."""
-    table, _, word = key.rpartition(".")
-    return table if word == "name" else word
+from byzflow.pages.tables import Point, shorten_key
 
 
 def choose_table_axes(axes: Mapping[str, Any], rows: str, columns: str) -> tuple[str, str]:

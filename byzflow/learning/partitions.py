@@ -4,18 +4,15 @@ from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
 
 import numpy as np
-from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.common.label_shares import Indices, check_alpha, dirichlet, draw_parts, draw_shares
 from byzflow.common.type_hints import read_signature
 from byzflow.errors import DataError, SpecError, suggest_names
 
-Indices = NDArray[np.int64]
-"""The sorted indices of one node's samples."""
 OWN = "own"
 COLUMN = "column:"
 """Before the name of the column by which data of a file are divided."""
-MAX_ALPHA = 1e300  # sums of larger draws overflow, and beyond 1e15 all shares are equal
 
 
 def partition(name: str, labels: Tensor | Indices, nodes: int, *, seed: int = 0, **options: float) -> list[Indices]:
@@ -34,15 +31,7 @@ def partition(name: str, labels: Tensor | Indices, nodes: int, *, seed: int = 0,
     label_array = np.asarray(labels.cpu() if isinstance(labels, Tensor) else labels, dtype=np.int64)
     if key == OWN:  # also none: a server needs no samples
         return own(label_array, nodes, np.random.default_rng())
-    if not 1 <= nodes <= len(label_array):
-        raise DataError(f"{len(label_array)} samples cannot be divided among {nodes} nodes: each needs at least one")
-    parts = PARTITIONS[key](label_array, nodes, np.random.default_rng([seed, 1]), **options)
-    if empty := [node for node, part in enumerate(parts) if not len(part)]:
-        raise DataError(
-            f"partition {name} leaves {len(empty)} of {nodes} nodes, node {empty[0]} first, without a sample of "
-            f"{len(label_array)}: use fewer nodes or a milder skew"
-        )
-    return [np.sort(np.asarray(part, dtype=np.int64)) for part in parts]
+    return draw_parts(name, PARTITIONS[key], label_array, nodes, seed, **options)
 
 
 def iid(labels: Indices, nodes: int, rng: np.random.Generator) -> list[Indices]:
@@ -86,29 +75,10 @@ def label_skew(
     return _split_by_dominant_label(labels, nodes, rng, present, share)
 
 
-def dirichlet(labels: Indices, nodes: int, rng: np.random.Generator, *, alpha: float = 0.5) -> list[Indices]:
-    """Divide each label by shares drawn from Dirichlet(alpha, ..., alpha). Nodes differ more for a smaller alpha.
-
-    An empty node gets one sample from the largest node, because it could not train without data. Source: Hsu et al.,
-    2019, https://arxiv.org/abs/1909.06335
-    """
-    _check_alpha("dirichlet", alpha)
-    parts: list[list[int]] = [[] for _ in range(nodes)]
-    for label in np.unique(labels):
-        members = np.flatnonzero(labels == label)
-        cuts = np.cumsum(_draw_shares(rng, nodes, alpha))[:-1] * len(members)
-        for part, chunk in zip(parts, np.split(members, cuts.round().astype(int)), strict=True):
-            part.extend(chunk.tolist())
-    for part in parts:
-        if not part:
-            part.append(max(parts, key=len).pop())
-    return [np.array(part, dtype=np.int64) for part in parts]
-
-
 def quantity_skew(labels: Indices, nodes: int, rng: np.random.Generator, *, alpha: float = 0.5) -> list[Indices]:
     """Mix labels as `iid` does, with sizes drawn from Dirichlet(alpha, ..., alpha), each at least 1."""
-    _check_alpha("quantity_skew", alpha)
-    cuts = np.cumsum(_draw_shares(rng, nodes, alpha))[:-1] * (len(labels) - nodes)
+    check_alpha("quantity_skew", alpha)
+    cuts = np.cumsum(draw_shares(rng, nodes, alpha))[:-1] * (len(labels) - nodes)
     return np.split(rng.permutation(len(labels)), cuts.round().astype(int) + np.arange(1, nodes))
 
 
@@ -203,14 +173,3 @@ def _split_by_label_sets(
         for i, chunk in zip(holders, chunks, strict=False):
             parts[i].extend(chunk.tolist())
     return [np.array(part, dtype=np.int64) for part in parts]
-
-
-def _draw_shares(rng: np.random.Generator, nodes: int, alpha: float) -> NDArray[np.float64]:
-    """Return random shares (nodes,) that sum to 1. If numpy only draws zeros, one node gets everything."""
-    shares = rng.dirichlet(np.full(nodes, min(alpha, MAX_ALPHA)))
-    return shares if np.isfinite(shares).all() else np.eye(nodes)[rng.integers(nodes)]
-
-
-def _check_alpha(scheme_name: str, alpha: float) -> None:
-    if not 0 < alpha < np.inf:
-        raise SpecError(f"{scheme_name}: alpha must be a finite number > 0, got {alpha!r}")

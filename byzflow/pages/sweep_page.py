@@ -6,8 +6,8 @@ from dataclasses import replace
 from html import escape
 from math import isnan
 
-from byzflow.experiments.report import SUCCESS, Cell, Table
 from byzflow.pages.style import COLOURS, format_metric, has_unit, pick_colours, render_head
+from byzflow.pages.tables import SUCCESS, Cell, Table
 
 
 def render_repeat_section(words: Iterable[str]) -> str:

@@ -11,8 +11,8 @@ import msgspec
 from byzflow.common.text.name_lists import insert_names
 from byzflow.records.record import Basis, RoundRecord
 from byzflow.records.tables import REMOVED
+from byzflow.upgrade.files import upgrade_audit
 from byzflow.upgrade.states import restore_state
-from byzflow.verdicts.upgrade import upgrade_audit
 
 SHOWN_NODES, NODES_A_LINE = 24, 4
 RECORD_FIELDS = ("operator", "weights", "distances", "votes", "suspects", "unusual", "trusted", "validation", "basis")

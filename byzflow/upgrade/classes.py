@@ -1,9 +1,8 @@
 """The tables for pickles of the core, of the plugins and of `byzflow_compat`. A row stays for good."""
 
-from byzflow.aggregation.upgrade import receivers
-from byzflow.upgrade import objects
+import asyncio
+
 from byzflow.upgrade.states import REMOVED, Converter, make_converter
-from byzflow.verdicts import upgrade
 
 MODULES = {
     "byzflow.actors.hub": "byzflow.transport.hub",
@@ -43,6 +42,7 @@ MODULES = {
     "byzflow.gossip.analysis": "byzflow.topology.analysis",
     "byzflow.gossip.topology": "byzflow.topology.topology",
     "byzflow.gossip.weights": "byzflow.topology.mixing_weights",
+    "byzflow.learning.attacks.descent": "byzflow.attackers.descent",
     "byzflow.participation": "byzflow.aggregation.participation",
     "byzflow.peers.common_numbers": "byzflow.aggregation.arrays.common_numbers",
     "byzflow.registry": "byzflow.registry.plugins",
@@ -117,23 +117,14 @@ CLASSES = {
     "byzflow_compat.previous.LogMetrics": "byzflow.upgrade.objects.LogMetrics",
 }
 CONVERTERS: dict[str, Converter] = {
-    **upgrade.CONVERTERS,
-    "byzflow.actors.mailbox.Mailbox": objects.convert_mailbox,
+    "byzflow.actors.mailbox.Mailbox": make_converter(
+        {"_kept": "_queued", "_taken": "_message_taken", "_each": "_per_sender"},
+        _message_taken=asyncio.Event,
+        _stopped=False,
+    ),
     "byzflow.actors.mailbox.Message": make_converter({"message_type": "type", "payload": "value"}),
     "byzflow.aggregation.theory.Theory": make_converter({"spec": "aggregator"}),
-    "byzflow.federation.nodes.AttackNode": make_converter(
-        {"_against": "_aggregator", "_step": "_step_method", "_lies": "_attack_calls"}, _aggregator=""
-    ),
-    "byzflow.federation.nodes.LearnerNode": make_converter(
-        validation=None, aim=None, site_test=None, together=None, _worker_momentum=0.0, _min_site_rows=1
-    ),
-    "byzflow.federation.round_report.history.History": objects.convert_history,
-    "byzflow.federation.runtime.members.VirtualNode": make_converter({"_making": "_build_lock"}),
     "byzflow.graph.builder.GraphBuilder": make_converter(_names=set, _last_numbers=dict),  # it had no nodes
-    "byzflow.learning.learner.Learner": objects.convert_learner,
-    "byzflow.learning.model_vector.ModelVector": objects.convert_model_vector,
-    "byzflow.peers.gossip_peer.GossipPeer": objects.convert_peer,
-    "byzflow.server.RobustServer": receivers.convert_server,
     "byzflow.topology.varying.Varying": make_converter({"_drawn": "_cache"}),
     "byzflow_compat.byzpy.applications.OperatorExecutor": make_converter(node_name="result"),
 }

@@ -1,37 +1,22 @@
 """Gives the rounds and verdicts of earlier releases the facts that a verdict reads today."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import fields, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from byzflow.upgrade.states import Converter, State
-
-if TYPE_CHECKING:
-    from byzflow.verdicts.rounds import Round
+from byzflow.verdicts.participants import FILTER, SIZE
+from byzflow.verdicts.protection import WRONG
+from byzflow.verdicts.rounds import Round
 
 # The words and values of stored files, which stay if today's are reworded.
 WRONG_LOSS = "server_loss does not behave like a loss"
 FILTERED = "dropped its update, which may be poisoned or come from unusual data"
 LARGE_SITE = "Its size may explain that"
-MIN_SUSPICION = 0.5
-"""This marks a suspect in the audits up to 0.2, which compared no updates."""
-
-
-def upgrade_audit(line: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return a line of an audit with today's keys."""
-    if "suspects" in line:
-        return line
-    scores = {node: figures["suspicion"] for node, figures in line["nodes"].items() if "suspicion" in figures}
-    suspects = {node: f"suspicion {score:.2f}" for node, score in scores.items() if (score or 0) >= MIN_SUSPICION}
-    return {"votes": 0, **line, "suspects": suspects if scores else None}
 
 
 def upgrade_round(round: Round) -> Round:
     """Return a round from a report or an audit of any release, with today's basis."""
-    from byzflow.verdicts.protection import WRONG
-
     if not round.basis and (round.validation or "").startswith(WRONG_LOSS):  # 0.7 had only this warning
         return replace(round, basis={"doubt": WRONG})
     if set(round.weights.values()) == {0} and round.lacks_majority:  # only this shows an idle round of 0.8
@@ -41,8 +26,6 @@ def upgrade_round(round: Round) -> Round:
 
 def upgrade_entry(entry: Mapping[str, Any]) -> State:
     """Return the fields of a verdict's entry. Up to 0.12, only its texts had its causes."""
-    from byzflow.verdicts.participants import FILTER, SIZE
-
     if entry.get("causes") is not None:
         return dict(entry)
     causes = []

@@ -61,9 +61,9 @@ def benchmark_drawn_tasks(*arguments, tasks="2"):
 def test_without_tasks_it_measures_all_drawn_ones_with_a_servers_auto(stubbed_training_calls, monkeypatch):
     planned = []
     monkeypatch.setattr(
-        "byzflow.cli.runtime.benchmark._Trainer.add_cells", lambda _, known, cells, repeated: planned.extend(cells)
+        "byzflow.cli.runtime.benchmark_work._Trainer.add_cells", lambda _, known, cells, repeated: planned.extend(cells)
     )
-    monkeypatch.setattr("byzflow.benchmark.cells.find_missing_data", lambda names: {})
+    monkeypatch.setattr("byzflow.cli.runtime.benchmark_work.find_missing_data", lambda names: {})
     assert invoke_benchmark("auto", "--again", "--json").exit_code == 0
     assert {cell.federation for cell in planned} == {task.name for task in draw_tasks("all", KNOWN_SEED)}
     assert ADVISED["single call"] not in {cell.rule for cell in planned}
@@ -114,7 +114,7 @@ def test_runs_are_trained_once_unless_they_fail_or_are_repeated(stubbed_training
 
 
 def test_auto_is_stored_as_the_aggregator_of_each_kind_of_task(stubbed_training_calls, monkeypatch):
-    monkeypatch.setattr("byzflow.benchmark.drawn.tasks.draw_tasks", lambda *_: [draw_task(0, 0), draw_task(0, 10)])
+    monkeypatch.setattr("byzflow.cli.runtime.benchmark_work.draw_tasks", lambda *_: [draw_task(0, 0), draw_task(0, 10)])
     runs = map(json.loads, benchmark_drawn_tasks("auto", "--json").stdout.splitlines())
     expected = {("server", rule) for rule in ("mean", "trimmed_mean", "nnm | trimmed_mean", "dnc", ADVISED["server"])}
     expected |= {("gossip", rule) for rule in ("gossip", "ios", "nnm | trimmed_mean", ADVISED["gossip"])}
@@ -125,7 +125,7 @@ def test_auto_is_stored_as_the_aggregator_of_each_kind_of_task(stubbed_training_
 
 def test_a_column_counts_only_the_tasks_that_have_its_cases(stubbed_training_calls, monkeypatch):
     monkeypatch.setattr(
-        "byzflow.benchmark.drawn.tasks.draw_tasks", lambda *_: [draw_task(0, 10007), draw_task(0, 10009)]
+        "byzflow.cli.runtime.benchmark_work.draw_tasks", lambda *_: [draw_task(0, 10007), draw_task(0, 10009)]
     )
     report = benchmark_drawn_tasks("median").stdout
     assert "| ordinary faults | published attacks | one faulty client more than f (1 task) |" in report

@@ -33,8 +33,8 @@ def test_the_known_results_are_those_of_the_code():
 @pytest.mark.medium
 def test_known_results_need_no_training_and_survive_publishing(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("byzflow.benchmark.cells.run_cells", None)
-    monkeypatch.setattr("byzflow.benchmark.cells.find_missing_data", None)
+    monkeypatch.setattr("byzflow.cli.runtime.benchmark_work.run_cells", None)
+    monkeypatch.setattr("byzflow.cli.runtime.benchmark_work.find_missing_data", None)
     lines = CliRunner().invoke(command, ["--tasks", "quick", "--json"], catch_exceptions=False).stdout.splitlines()
     before = drawn.KNOWN_FILE.read_text().splitlines()
     monkeypatch.setattr(drawn, "KNOWN_FILE", tmp_path / "drawn")

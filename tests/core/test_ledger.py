@@ -14,9 +14,10 @@ from click.testing import CliRunner
 import byzflow
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.cli.runtime.ledger import command
+from byzflow.common.arrays.array_bytes import array_from_bytes, array_to_bytes
 from byzflow.engine.passes.with_c import kernels
 from byzflow.errors import ByzflowError
-from byzflow.ledger import Entry, Fault, Ledger, array_from_bytes, array_to_bytes, check, hash_array, read_entries
+from byzflow.ledger import Entry, Fault, Ledger, check, hash_array, read_entries
 
 SPECS = ("median", "nnm(f=1) | trimmed_mean(f=1)", "krum(f=1)", "geometric_median")
 

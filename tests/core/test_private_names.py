@@ -40,7 +40,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow.peers.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink
     "byzflow.peers.network.tcp": {"_close_after_delivery"},
     "byzflow.common.blocking": {"_enter_task", "_leave_task", "_set_running_loop"},  # in asyncio's `__all__`
-    "byzflow.cli.runtime.node": {"_format_line"},  # of a RoundReport
+    "byzflow.cli.runtime.node_work": {"_format_line"},  # of a RoundReport
     "byzflow.graph.scheduler": {"_get_pool_advice", "_may_use_pool"},  # of byzflow's steps
     "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
     "byzflow_flower.robust.waits.stragglers": {"_deliver_to_workers", "_get_attack_state"},  # of byzflow's grids
@@ -143,7 +143,7 @@ def list_private_name_entries(internals_module):
 @pytest.mark.timeout(300)  # it parses the whole source, also for the tests after it
 def test_no_other_file_uses_a_private_name_of_a_library():
     sources = read_sources()
-    upgrades = {module for module in sources if "upgrade" in module.split(".")}  # they name old parts
+    upgrades = {module for module in sources if ".upgrade" in module}  # they name old parts
     assert find_foreign_names(sources, sources.keys() - set(INTERNALS_MODULES) - upgrades) == {}
 
 

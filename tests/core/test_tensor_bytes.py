@@ -6,10 +6,10 @@ import pytest
 import torch
 
 from byzflow.aggregation.state import hash_tensors
+from byzflow.common.arrays.array_bytes import array_to_bytes
 from byzflow.common.arrays.numerics import view_as_bytes
 from byzflow.federation.processes.buffers import SharedBuffers
 from byzflow.graph.session import hash_content
-from byzflow.ledger import array_to_bytes
 
 TABLE = torch.arange(12.0).reshape(3, 4)
 

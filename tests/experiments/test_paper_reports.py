@@ -18,8 +18,10 @@ from byzflow.experiments.fairness import describe_differences
 from byzflow.experiments.latex_text import escape_latex
 from byzflow.experiments.paper import describe_setting, format_references
 from byzflow.experiments.plan import DEPENDENT_KEYS, PRESETS, read_plan
-from byzflow.experiments.report import Mean, Style, build_tables, format_caption, get_database_path
+from byzflow.experiments.report import build_tables, format_caption, get_database_path
+from byzflow.experiments.series import average_seeds
 from byzflow.experiments.store import Result, Store
+from byzflow.pages.tables import Style
 from tests.packaging.temporary_plugins import install_plugin, make_plugin_source, temp_site_packages  # noqa: F401
 
 pytestmark = pytest.mark.slow
@@ -219,7 +221,7 @@ def test_pdflatex_gets_the_characters_that_it_knows_and_others_a_note(stored_swe
 
 
 def test_the_spreads():
-    texts = [str(Mean.from_values([0.1, 0.5, 0.9], style=Style(name))) for name in ("interval", "std", "sem", "range")]
+    texts = [str(average_seeds([0.1, 0.5, 0.9], style=Style(name))) for name in ("interval", "std", "sem", "range")]
     assert texts == ["0.50 ± 0.99", "0.50 ± 0.40", "0.50 ± 0.23", "0.50 [0.10, 0.90]"]
 
 

@@ -27,8 +27,10 @@ from byzflow.errors import SpecError
 from byzflow.experiments import report
 from byzflow.experiments.identity import RESULT_NEUTRAL_KEYS, compute_run_id, hash_module_source
 from byzflow.experiments.plan import PRESETS, read_plan
+from byzflow.experiments.series import average_seeds
 from byzflow.experiments.store import Result, Store
 from byzflow.experiments.trainer import train, train_for_peer
+from byzflow.pages.tables import Cell
 from byzflow.registry import plugins as registry
 from byzflow.registry.auto import ADVISED
 from tests.preloaded import preloaded_python
@@ -318,7 +320,7 @@ def test_an_invalid_sweep_fails_before_any_run(tmp_path: Path, text: str, messag
         read_plan(str(path)).check()
 
 
-def build_median_report_cell(file: Path, figures: dict[tuple[str, float], tuple[float, float]]) -> report.Cell:
+def build_median_report_cell(file: Path, figures: dict[tuple[str, float], tuple[float, float]]) -> Cell:
     """The cell of the median where runs of (attack, lr) have these accuracies on validation and test data."""
     file.write_text(SMALL_SWEEP + "[sweep.worst]\n'attack.name' = ['sign_flip', 'ipm']\n")
     plan, results_by_id = read_plan(str(file)), {}
@@ -389,9 +391,9 @@ def test_the_id_follows_the_edges_of_a_file(tmp_path: Path) -> None:
 
 
 def test_an_interval_needs_three_seeds() -> None:
-    assert str(report.Mean.from_values([0.5, 0.7])) == "0.60"
-    assert str(report.Mean.from_values([0.5, 0.6, 0.7])) == "0.60 ± 0.25"
-    assert report.Mean.from_values([0.0, 1.0] * 6).margin == pytest.approx(0.332, abs=0.001)
+    assert str(average_seeds([0.5, 0.7])) == "0.60"
+    assert str(average_seeds([0.5, 0.6, 0.7])) == "0.60 ± 0.25"
+    assert average_seeds([0.0, 1.0] * 6).margin == pytest.approx(0.332, abs=0.001)
 
 
 @pytest.mark.medium

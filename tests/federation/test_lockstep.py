@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from byzflow import Federation
-from byzflow.cli.run_view import list_statuses
+from byzflow.cli.runtime.run_summary import list_statuses
 from byzflow.config.build import build_federation
 from byzflow.config.config import load
 from byzflow.errors import FederationError, QuorumLost

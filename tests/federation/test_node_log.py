@@ -1,6 +1,6 @@
 """The lines of `byzflow node` have the usual levels."""
 
-from byzflow.cli.runtime.node_log import open_node_log
+from byzflow.cli.runtime.node import open_node_log
 
 
 def test_levels_have_their_usual_names(capsys):

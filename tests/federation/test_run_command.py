@@ -260,7 +260,7 @@ class FailingModel(nn.Sequential):
 """
 KILLED_RUN_SCRIPT = """
 import os, signal, sys
-from byzflow.cli import run
+from byzflow.cli.runtime import run
 from byzflow.aggregation import state as memory
 
 save, saved = memory.save_state, []

@@ -14,7 +14,7 @@ import byzflow
 from byzflow.errors import ActorError, GraphError
 from byzflow.federation import RoundReport, Supervision
 from byzflow.graph import Message
-from byzflow.upgrade.states import INTEGRATIONS, import_tables
+from byzflow.upgrade.states import CORE_TABLES, INTEGRATIONS, OWN_CONVERTERS, import_tables, list_converters
 from byzflow_compat.byzpy import OperatorExecutor
 
 OLD_CLASS = b"cbyzflow.federation.supervision\nSupervision\n."
@@ -39,9 +39,17 @@ def test_each_row_leads_to_a_class_or_module_of_today(package):
         import_module(module)
     for path in tables.CLASSES.values():
         assert callable(resolve_name(path))
-    for path in tables.CONVERTERS:
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    "module", [CORE_TABLES, *OWN_CONVERTERS.values(), *(f"{name}.upgrade" for name in INTEGRATIONS)]
+)
+def test_each_converter_is_found_for_its_class(module):
+    for path, converter in import_module(module).CONVERTERS.items():
         cls = resolve_name(path)
         assert f"{cls.__module__}.{cls.__qualname__}" == path
+        assert list_converters(cls)[0] is converter
 
 
 def test_a_class_is_found_by_its_old_path():

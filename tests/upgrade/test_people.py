@@ -13,7 +13,7 @@ from tests.sites.site_runs import DEFAULT_KEYS
 
 def resume(folder, *settings):
     stored = config.load(DEFAULT_KEYS, [f"data.name={folder}", "data.partition=column:file", *settings])
-    return keep_split(stored, complete_metadata(stored, {"split": "person"}), None).data.person
+    return keep_split(stored, complete_metadata(stored, {"split": "person"}, {}), None).data.person
 
 
 @pytest.mark.parametrize(

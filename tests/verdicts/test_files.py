@@ -9,6 +9,7 @@ from click.testing import CliRunner
 
 import byzflow
 from byzflow.cli import group, watch
+from byzflow.cli.run_view import render_run_file
 from byzflow.common.text.console import Console
 from byzflow.errors import NewerFormat
 from byzflow.verdicts.files import RunFile
@@ -125,7 +126,7 @@ def test_of_1000_clients_the_suspect_is_shown_and_its_name_stays_text(tmp_path, 
     file = RunFile(path)
     file.read_new()
     console = Console(width=100, height=40)
-    console.print(watch._render_run(file, console))
+    console.print(render_run_file(file, console))
     view, page = capsys.readouterr().out, invoke_cli("report", path).stdout
     assert len(view.splitlines()) == 40
     assert view.count("<script>[bold]") >= 3
@@ -144,7 +145,7 @@ def test_a_small_terminal_shows_the_whole_verdict(tmp_path, capsys, height):
     )
     file, console = RunFile(path), Console(width=80, height=height)
     file.read_new()
-    console.print(watch._render_run(file, console))
+    console.print(render_run_file(file, console))
     view = capsys.readouterr().out
     assert len(view.splitlines()) <= height
     assert view.split()[-len(str(file.judge()).split()) :] == str(file.judge()).split()

@@ -1,0 +1,1 @@
+"""Reads the rules, receivers and servers that earlier releases have stored."""

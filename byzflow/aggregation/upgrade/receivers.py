@@ -6,8 +6,9 @@
 from collections.abc import Mapping
 from typing import Any
 
+from byzflow.aggregation.state import pack_tables, unpack_tables
 from byzflow.aggregation.upgrade.rules import upgrade_rule, upgrade_spec, upgrade_state
-from byzflow.upgrade.states import State
+from byzflow.upgrade.states import Converter, State
 
 SESSION_PARTS = {"monitor": "monitor", "loss check": "loss_check"}
 SERVER_ATTRIBUTES = (
@@ -24,14 +25,10 @@ def strip_names(attributes: Mapping[str, Any]) -> State:
 
 def read_packed_parts(packed: Mapping[str, Any]) -> dict[str, State]:
     """Return the attributes of each part that 0.14 or 0.15 has packed."""
-    from byzflow.aggregation.state import unpack_tables
-
     return {key: strip_names(unpack_tables(attributes)) for key, attributes in packed.items()}
 
 
 def read_packed_session(packed: Mapping[str, Any]) -> dict[str, State]:
-    from byzflow.aggregation.state import unpack_tables
-
     parts = read_packed_parts(packed["parts"])
     parts["session"] |= {"state": unpack_tables(packed["state"]), "pool": packed["pool"]}
     return parts
@@ -48,8 +45,6 @@ def read_pickled_session(session: object) -> dict[str, State]:
 
 def convert_receiver(parts: Mapping[str, State], auto_rule: str) -> State:
     """Return a `state_dict` of a `Receiver`."""
-    from byzflow.aggregation.state import pack_tables
-
     session = parts["session"]
     return {
         "auto_rule": auto_rule,
@@ -67,8 +62,6 @@ def convert_receiver(parts: Mapping[str, State], auto_rule: str) -> State:
 
 def convert_server(server: Any, state: State) -> State:
     """Up to 0.15, a `RobustServer` had a `_runner`, and kept most arguments itself."""
-    from byzflow.aggregation.state import unpack_tables
-
     if "_runner" not in state:
         return state
     old = {name: state.pop(name) for name in SERVER_ATTRIBUTES if name in state}
@@ -111,3 +104,8 @@ def _read_pickled_rule(server: State) -> State:
         return upgrade_rule(rule | {"policy": vars(rule["policy"])})
     auto_rule = server["_policy"].rule if server.get("_policy") else server.get("_auto_rule", "")
     return {"aggregator": upgrade_spec(server["_spec"]), "f": server["_given_f"], "policy": {"rule": auto_rule}}
+
+
+CONVERTERS: dict[str, Converter] = {
+    "byzflow.server.RobustServer": convert_server,
+}

@@ -4,6 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from byzflow.aggregation.state import ByNode
 from byzflow.registry.policies import RULE_KEY
 
 RELEASE_KEY = "auto_release"
@@ -59,8 +60,6 @@ def upgrade_state(state: Mapping[str, Any], stored_spec: str = "") -> dict[str, 
 
 def _infer_decisions(evidence: Mapping[Any, Any]) -> Any:
     """Without `memory`, only the evidence of its direction showed that a sender was excluded."""
-    from byzflow.aggregation.state import ByNode
-
     decisions = ByNode.fromkeys(evidence)
     for node, entry in evidence.items():
         if entry is not None and entry[EXCLUDED_ROUNDS] > 0:

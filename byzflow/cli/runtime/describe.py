@@ -4,8 +4,7 @@ from pathlib import Path
 
 import click
 
-from byzflow.cli.runtime.outputs import print_note
-from byzflow.cli.stdout import print_result, reserve_stdout
+from byzflow.cli.stdout import print_note, print_result, reserve_stdout
 from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import replace_file
 

@@ -1,20 +1,14 @@
 """`byzflow new sweep`: a file for `byzflow sweep` to start from."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import replace_file
 from byzflow.errors import ByzflowError
-
-if TYPE_CHECKING:
-    from byzflow.experiments.plan import Plan
 
 FIXED_KEYS = ("federation.exchange", "training.momentum", "training.local_steps")
 NEXT_STEPS = """
@@ -37,9 +31,7 @@ NEXT_STEPS = """
 @click.option("--preset", default="byzfl-digits", show_default=True, help="Preset to copy.")
 def command(file: Path, preset: str) -> None:
     """Copy a sweep preset to FILE, such as mine.toml, for editing."""
-    from byzflow.experiments import plan
-
-    text = _name_dependent_keys(plan.read_preset(preset), plan.read_plan(preset))
+    text = _name_dependent_keys(preset)
     if file.suffix != ".toml":
         raise ByzflowError(f"{file}: the name must end in .toml, such as mine.toml")
     if path_exists(file, follow_symlinks=False):
@@ -51,8 +43,12 @@ def command(file: Path, preset: str) -> None:
     click.echo(f"wrote {file}; start it by: byzflow sweep {file}")
 
 
-def _name_dependent_keys(text: str, plan: Plan) -> str:
-    """Return the text with the defaults of its first run, so that they stay when the user varies other keys."""
+def _name_dependent_keys(preset: str) -> str:
+    """Return a preset with the defaults of its first run, so that they stay when the user varies other keys."""
+    from byzflow.experiments.plan import read_plan, read_preset
+
+    text = read_preset(preset)
+    plan = read_plan(preset)
     settings, written = plan.runs[0].dependent_settings, tomllib.loads(text)
     varied = {key for axes in plan.axes.values() for key in axes}
     for key in FIXED_KEYS:

@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from byzflow.cli.runtime.outputs import print_data, print_note
-from byzflow.cli.stdout import reserve_stdout
+from byzflow.cli.stdout import print_data, print_note, reserve_stdout
 from byzflow.common.files.lookup import path_exists
 from byzflow.common.files.output_files import check_kind, replace_file
 from byzflow.common.text.json_text import json_text
@@ -91,8 +90,7 @@ def command(
     for line in _list_row_notes(model, samples):
         click.echo(sanitize_line(f"byzflow: {line}"), err=True)
     if metrics and not as_json:
-        for line in (f"{count:,} samples with labels: {format_metrics(metrics)}", *format_recalls(metrics)):
-            print_note(line)
+        print_note(f"{count:,} samples with labels: {format_metrics(metrics)}", *format_recalls(metrics))
 
 
 def _list_row_notes(model: TrainedModel, samples: Samples) -> list[str]:

@@ -7,8 +7,10 @@ from functools import partial
 from statistics import fmean
 from typing import Any
 
+from byzflow.cli.run_view import Statuses
 from byzflow.common.last_evaluations import format_last_evaluations
 from byzflow.common.metric_names import compute_sort_key, drop_recalls, format_recalls
+from byzflow.federation.federation import Federation
 from byzflow.federation.result_text import compute_mean_weights, format_kept_round, format_site_table, get_site_results
 from byzflow.federation.round_report import History, RoundReport
 from byzflow.learning.linear.coefficients import Coefficients, format_coefficients
@@ -167,3 +169,12 @@ def _name_ignored_sites(
     ignored_names = find_ignored(convert_run(rounds))
     ignored = [node for node in nodes if name_node(node, rounds[-1].names.get(node)) in ignored_names]
     return tuple(rounds[-1].site_name(node) for node in ignored if node not in byzantine)
+
+
+def list_statuses(federation: Federation) -> Statuses:
+    """Return the states that only a running federation knows: of nodes that are lost, away or restarted."""
+    report = federation.history[-1]
+    statuses = {node: ("connected", event) for node, event in report.events.items() if node not in report.errors}
+    statuses |= dict.fromkeys(report.away, ("away", "skipped the round: churn"))
+    statuses |= {member.id: ("lost", member.lost) for member in federation.members.values() if member.lost}
+    return {name_node(node, report.names.get(node)): status for node, status in statuses.items()}

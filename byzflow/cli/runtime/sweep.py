@@ -17,8 +17,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from byzflow.cli import EXIT_INTERRUPTED
-from byzflow.cli.runtime.outputs import print_note
-from byzflow.cli.stdout import get_stdout, json_option, print_result, reserve_stdout
+from byzflow.cli.stdout import get_stdout, json_option, print_note, print_result, reserve_stdout
 from byzflow.common.files.lookup import path_exists
 from byzflow.common.last_evaluations import average_last_evaluations
 from byzflow.common.text.json_text import json_text
@@ -141,14 +140,14 @@ def command(
     if pending:  # finished runs need no data that today's checks accept
         plan.check()
     click.echo(status, get_stdout() if check else sys.stderr)
-    _print_notes(stored.notes)
+    print_note(*stored.notes)
     if not again:
-        _print_notes(describe_corrected_runs(runs, results))
-    _print_notes(describe_failing_attacks(pending))
+        print_note(*describe_corrected_runs(runs, results))
+    print_note(*describe_failing_attacks(pending))
     differences = describe_differences(plan)
     prints_tables = not as_json and not part
     if check or pending or not prints_tables:  # before the time is spent
-        _print_notes(differences)
+        print_note(*differences)
     if check:
         return
     failed = _train_pending_runs(plan, pending, results, path, on, jobs, options, as_json)
@@ -160,11 +159,6 @@ def command(
         print_note(f"{count} run{'s' * (count != 1)} failed: {error}")
     if failed:
         raise click.exceptions.Exit(1)
-
-
-def _print_notes(lines: Sequence[str]) -> None:
-    for line in lines:
-        print_note(line)
 
 
 def _read_parts(file: str, part_index: int, parts: int) -> tuple[dict[int, list[str]], dict[str, str]]:

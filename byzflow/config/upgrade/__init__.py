@@ -1,0 +1,1 @@
+"""Resumes the configured runs that earlier releases have begun."""

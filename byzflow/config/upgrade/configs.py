@@ -27,15 +27,12 @@ LEGACY_KINDS: dict[str, Kind] = {"it holds ids": "number", FEW_REPEATS_REASON: "
 LEGACY_STEP = "all nodes set data.name to a function that returns byzflow.upgrade.tables.load_split(FILE, ...)"
 
 
-def complete_metadata(config: Config, metadata: Mapping[str, str]) -> Mapping[str, str]:
+def complete_metadata(config: Config, metadata: Mapping[str, str], settings: Mapping[str, Any]) -> Mapping[str, str]:
     """Return a checkpoint's metadata with today's keys. Up to 0.15, test files counted only beside "train" files."""
-    from byzflow.config.resume import find_saved_run
-
     completed = dict(metadata)
     if TEST_FILES not in metadata and is_folder(config):
         completed[TEST_FILES] = "false" if finds_unpaired_test_files(config) else "true"
-    saved = find_saved_run(config)
-    lacked_person = config.data.person is None or (saved is not None and saved.settings.get("data.person") == "None")
+    lacked_person = config.data.person is None or settings.get("data.person") == "None"
     if PERSON not in metadata and lacked_person and (person := _find_stored_person(config, metadata)):
         completed[PERSON] = person
     return completed

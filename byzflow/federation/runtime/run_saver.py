@@ -1,7 +1,9 @@
-"""What a `Federation`, and a server or peer among processes, have in common when they save and resume."""
+"""What a `Federation`, and a server or peer among processes, share to save, resume and rewind a run."""
 
 import asyncio
-from collections.abc import Mapping
+import json
+from collections.abc import Mapping, Set
+from contextlib import suppress
 from logging import getLogger
 from pathlib import Path
 from typing import Any
@@ -10,16 +12,18 @@ from byzflow.actors.calls import await_shielded, wait_ignoring_errors
 from byzflow.aggregation.state import as_checkpoint_error, load_state
 from byzflow.aggregation.upgrade.rules import can_follow
 from byzflow.checkpoints.lock import RunLock
-from byzflow.checkpoints.run_folder import RunFolder, Warn, WarnOnce, list_changed_settings
-from byzflow.checkpoints.upgrade import read_writer_state, upgrade_checkpoint
-from byzflow.errors import FederationError
+from byzflow.checkpoints.run_folder import NOTES, RunFolder, Warn, WarnOnce, list_changed_settings, read_abandoned
+from byzflow.checkpoints.upgrade import upgrade_checkpoint
+from byzflow.errors import FederationError, ModelError
 from byzflow.federation.round_report import History, RoundReport, restore_history
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.checkpoint import DATA_DIGEST, Checkpoint, check_resumed_run
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.runtime.probe_rounds import ProbeRounds
 from byzflow.federation.runtime.saved_run import Kind, SavedRun, read_solver_state
-from byzflow.federation.runtime.stored_history import StoredHistory
+from byzflow.federation.runtime.stored_history import StoredHistory, make_empty_rows
+from byzflow.federation.upgrade import read_writer_state
+from byzflow.learning.trained_model import read_model_file
 from byzflow.operators import Operator
 from byzflow.registry.policies import describe_change
 
@@ -188,3 +192,29 @@ def _begin_new_epochs(saved: Mapping[str, Any]) -> Mapping[str, Any]:
     if "nodes" in saved:
         states["nodes"] = {node: leave_epoch(state) for node, state in saved["nodes"].items()}
     return {**saved, **states}
+
+
+def has_inferred_scales(saved: Mapping[str, Any]) -> bool:
+    """Return whether the inputs of a federation's model are scaled by the sites' data. Each setting is a `repr`."""
+    settings = saved.get("settings", {})
+    name = settings.get("data.name", "")
+    has_files = bool(name) and ":" not in name and name != repr(settings.get(DATA_DIGEST))
+    return settings.get("data.standardize") == "True" or (has_files and settings.get("data.description") == "None")
+
+
+def has_unsaved_model(checkpoint: Path, saved: Mapping[str, Any]) -> bool:
+    """Return whether the model file has later rounds, as `global_model.has_unsaved_model` does for Flower."""
+    with suppress(ModelError, KeyError):
+        rounds = int(read_model_file(Path(saved[NOTES]["model_file"]))[1]["rounds"])
+        return rounds > max([int(saved["rounds"]), *read_abandoned(saved)])
+    return False
+
+
+def erase_metrics(saved: dict[str, Any], nodes: Set[str]) -> None:
+    """Remove the metrics of all rounds, and the choice of the best round if one of these nodes has judged it."""
+    saved["history"] = json.dumps(make_empty_rows(range(saved["rounds"])))
+    if writer := saved.get(MODEL_WRITER):
+        choice = json.loads(writer["choice"])
+        judges = [str(node) for key in ("best", "last") if choice.get(key) for node, _ in choice[key]["sites"]]
+        if not nodes.isdisjoint(judges):
+            writer.update(choice="{}", best_arrays={})

@@ -6,8 +6,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from byzflow.aggregation.state import SEPARATOR, hash_tensors
-from byzflow.common.arrays.module_arrays import locate_array, strip_wrappers
+from byzflow.aggregation.state import SEPARATOR
+from byzflow.checkpoints.frozen_arrays import (
+    HASH_DIGITS,
+    compute_checksums,
+    list_unsent_arrays,
+    select_large_parameters,
+)
 from byzflow.common.arrays.partial_state import check_trainable_arrays, load_arrays
 from byzflow.common.arrays.state_tree import decode_state_tree
 from byzflow.common.text.name_lists import join_names
@@ -15,9 +20,6 @@ from byzflow.errors import ModelError
 from byzflow.learning.model_vector import describe_arrays
 
 BUFFER_PREFIX = "buffer/"
-HASH_DIGITS = 8  # a checksum has that many for an array's name, dtype and shape, and as many for its values
-# A few numbers can be guessed from their checksum, such as a class weight that reveals a site's number of cases.
-MIN_REPORTED_NUMBERS = 1000
 
 
 def is_checkpoint(arrays: Mapping[str, Tensor], metadata: Mapping[str, str]) -> bool:
@@ -51,27 +53,6 @@ def _compare_frozen_parameters(parameters: Mapping[str, Tensor], frozen: Collect
             f"the sites trained with other values of the frozen {join_names(names, 1)}: build the module from "
             "their pretrained weights. To skip this check, load load_model(file).module.state_dict() yourself"
         )
-
-
-def list_unsent_arrays(arrays: Mapping[str, Tensor], sent: Collection[str]) -> dict[str, Tensor]:
-    """Return the plain arrays of floats that have none of these names, by their names without wrappers."""
-    sent_names = set(map(strip_wrappers, sent))
-    plain = {strip_wrappers(name): array for name, array in arrays.items() if locate_array(array)}
-    return {name: array for name, array in plain.items() if name not in sent_names and array.is_floating_point()}
-
-
-def select_large_parameters(arrays: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return the arrays whose checksums may leave a site. Buffers often hold statistics of its data."""
-    parameters = {name: array for name, array in arrays.items() if isinstance(array, nn.Parameter)}
-    return {name: array for name, array in parameters.items() if array.numel() >= MIN_REPORTED_NUMBERS}
-
-
-def compute_checksums(arrays: Mapping[str, Tensor]) -> dict[str, str]:
-    checksums = {}
-    for name, array in arrays.items():
-        form = hash_tensors({}, f"{name} {array.dtype} {tuple(array.shape)}")
-        checksums[name] = form[:HASH_DIGITS] + hash_tensors({name: array})[:HASH_DIGITS]
-    return checksums
 
 
 def _name_listed_arrays(arrays: Mapping[str, Tensor], module: nn.Module) -> Mapping[str, Tensor]:

@@ -18,7 +18,7 @@ from byzflow.learning.samples import Column, Numbers, ReadOptions, Samples, Word
 MAX_JSON_BYTES = 2**31
 
 
-class _LeafFile(msgspec.Struct):
+class LeafFile(msgspec.Struct):
     """A file of LEAF: the samples of each user."""
 
     users: list[str]
@@ -33,7 +33,7 @@ def read_leaf(paths: Iterable[Path], options: ReadOptions) -> Samples:
     groups: list[str] = []
     for path in paths:
         try:
-            content = msgspec.json.decode(text_files.read_file_bytes(path, MAX_JSON_BYTES), type=_LeafFile)
+            content = msgspec.json.decode(text_files.read_file_bytes(path, MAX_JSON_BYTES), type=LeafFile)
             for user in content.users:
                 x += content.user_data[user]["x"]
                 y += content.user_data[user]["y"]

@@ -8,8 +8,9 @@ import torch
 from torch import Tensor, nn
 
 from byzflow.common import torch_internals
+from byzflow.common.step_loss import extract_loss
 from byzflow.common.type_hints import read_signature
-from byzflow.errors import ModelError, SpecError
+from byzflow.errors import ModelError
 from byzflow.learning.own_layers import OWN_LAYERS
 from byzflow.learning.steps.placement import move_batch
 from byzflow.learning.task import CLASSIFICATION, Task
@@ -21,14 +22,6 @@ Loss = Callable[[Tensor, Tensor], Tensor]
 def is_lightning(module: nn.Module) -> bool:
     """Return whether the module has its own training_step and configure_optimizers."""
     return all(callable(getattr(module, name, None)) for name in ("training_step", "configure_optimizers"))
-
-
-def extract_loss(output: Any) -> Tensor | None:
-    """Return the loss from a `training_step`, or None for a skipped batch. Raises SpecError if it is missing."""
-    if isinstance(output, Mapping) and "loss" not in output:
-        raise SpecError(f"training_step returned a mapping without 'loss': it has {', '.join(map(str, output))}")
-    loss: Tensor | None = output["loss"] if isinstance(output, Mapping) else output
-    return loss
 
 
 def compute_batch_loss(

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from byzflow.common.files import text_files
 from byzflow.errors import DataError, SpecError, format_error
 from byzflow.learning.datasets import Split
+from byzflow.learning.readers.array_files import LeafFile
 from byzflow.learning.samples import MAX_CLASSES
 from byzflow.learning.upgrade import image_folders, tables
 from byzflow.learning.upgrade.samples import Head, Samples
@@ -147,13 +148,6 @@ def _select_inputs(heads: Sequence[Head], samples: Samples, path: Path) -> Sampl
     return replace(samples, x=np.stack(columns, axis=1), heads=tuple(heads))
 
 
-class _LeafFile(msgspec.Struct):
-    """A file of LEAF: the samples of each user."""
-
-    users: list[str]
-    user_data: dict[str, dict[str, list[Any]]]
-
-
 def _read_leaf(files: Iterable[Path], column: str) -> Samples:
     if column not in ("", "user"):
         raise DataError(f"LEAF's data are divided by user: set data.partition to column:user, not column:{column}")
@@ -162,7 +156,7 @@ def _read_leaf(files: Iterable[Path], column: str) -> Samples:
     groups: list[str] = []
     for file in files:
         try:
-            content = msgspec.json.decode(text_files.read_file_bytes(file, MAX_FILE_BYTES), type=_LeafFile)
+            content = msgspec.json.decode(text_files.read_file_bytes(file, MAX_FILE_BYTES), type=LeafFile)
             for user in content.users:
                 x += content.user_data[user]["x"]
                 y += content.user_data[user]["y"]

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import click
 
-from byzflow.cli.runtime.node import run_node
-from byzflow.cli.runtime.node_log import open_node_log
+from byzflow.cli.runtime.node import open_node_log
+from byzflow.cli.runtime.node_work import run_node
 from byzflow.cli.stdout import json_option
 from byzflow.config.typed_file import read_config_file
 from byzflow.errors import SpecError

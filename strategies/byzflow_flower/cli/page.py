@@ -8,8 +8,8 @@ import click
 
 from byzflow.common.files.output_files import replace_file
 from byzflow.errors import ByzflowError
-from byzflow.experiments.report import Cell, Mean, Style, Table
 from byzflow.pages.sweep_page import render_repeat_section, render_sweep_page
+from byzflow.pages.tables import Cell, Mean, Style, Table
 from byzflow.pages.verdict_page import render_verdict
 from byzflow_flower.cli.runs import Outcome
 from byzflow_flower.cli.table import write_verdict

@@ -29,7 +29,7 @@ from flwr.serverapp.strategy import Result
 from byzflow.actors.pool import ActorPoolConfig
 from byzflow.aggregation.participation import count_required_participants, resolve_aggregator
 from byzflow.attackers.job_attack import check_app_can_poison
-from byzflow.config.config import flatten_keys
+from byzflow.common.dotted_keys import flatten_keys
 from byzflow.errors import ByzflowError, SpecError, format_error, suggest_names
 from byzflow.registry.plugins import AUTO
 from byzflow.registry.spec import parse_attack

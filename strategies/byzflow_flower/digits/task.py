@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn import functional
 
-from byzflow.learning.datasets import digits
-from byzflow.learning.partitions import partition
+from byzflow.common.digits import load_digits
+from byzflow.common.label_shares import dirichlet, draw_parts
 
 CLASSES = 10
 HIDDEN = 64
@@ -35,13 +35,13 @@ def make_model(seed: int) -> nn.Sequential:
 @lru_cache(maxsize=4)
 def load(seed: int) -> tuple[Samples, Samples]:
     """Return all digits, shuffled by `seed`: the clients' samples and the server's held-out test set."""
-    data = digits(seed=seed, test_share=TEST_SHARE)
-    return (data.train_x, data.train_y), (data.test_x, data.test_y)
+    x, y, test_x, test_y = load_digits(seed, TEST_SHARE)
+    return (x, y), (test_x, test_y)
 
 
 def split_indices(labels: NDArray[np.int64], clients: int, alpha: float, seed: int) -> list[NDArray[np.int64]]:
     """Return the indices of each client's samples. With a small `alpha`, the clients' classes differ more."""
-    return partition("dirichlet", labels, clients, seed=seed, alpha=alpha)
+    return draw_parts("dirichlet", dirichlet, labels, clients, seed, alpha=alpha)
 
 
 @lru_cache(maxsize=512)

@@ -12,12 +12,12 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
+from byzflow.checkpoints.frozen_arrays import compute_checksums, list_unsent_arrays, select_large_parameters
 from byzflow.common.arrays.module_arrays import get_saved_buffers
 from byzflow.common.arrays.partial_state import FROZEN_KEY, MAX_NAMES
 from byzflow.common.text.name_lists import join_names
 from byzflow.common.torch_internals import DispatchMode, skip_compiled_code
 from byzflow.errors import ModelError
-from byzflow.learning.model_files.checkpoint_model import compute_checksums, list_unsent_arrays, select_large_parameters
 from byzflow_lightning.batches import iter_leaves
 from byzflow_lightning.ddp.hooks import Method, set_attribute
 from byzflow_lightning.packages import Callback
