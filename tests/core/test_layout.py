@@ -1,4 +1,4 @@
-"""The rules of ARCHITECTURE.md: imports run downwards in each folder, also lazy ones, and loose files are public."""
+"""The rules of ARCHITECTURE.md: the core stands without the runtime, and imports run downwards, also lazy ones."""
 
 import ast
 import re
@@ -12,62 +12,77 @@ from tests.core.source_code import ROOT, list_ast_nodes, read_sources
 
 pytestmark = pytest.mark.medium  # they parse the whole source
 
-# From the bottom. Names joined by "+" are one layer. All that a line does not name lies above it, without a circle.
+CORE_LAYERS = (
+    "errors layout common upgrade records verdicts pages rows ranks parameters bounds "
+    "engine.extras engine.host_copies engine.passes gram engine operators engine.screening engine.walk engine.run "
+    "hookspecs registry aggregation checkpoints contributions passes poisoning attackers api "
+    "transport topology actors server peers graph places testing cli __main__"
+)
+# The manual names `upgrade.tables`, and pickles name `upgrade.objects`, so both stay outside the runtime's folders.
+RUNTIME_LAYERS = "ledger learning upgrade.tables federation upgrade.objects config experiments benchmark cli.runtime"
+RUNTIME = [
+    *(f"byzflow.{layer}" for layer in RUNTIME_LAYERS.split()),
+    "byzflow_compat",
+    "byzflow_lightning.gossip.simulation",
+]
+"""The last two exist to build federations. All other modules are the core."""
+# From the bottom. A dotted name takes a part out of its folder. All that a line does not name lies above it.
 LAYER_ORDERS = {
-    "byzflow": "errors layout common records verdicts rows ranks parameters bounds gram+operators+engine "
-    "hookspecs registry aggregation checkpoints contributions passes poisoning api transport ledger learning "
-    "topology actors server peers graph federation config experiments benchmark places testing cli __main__",
-    "byzflow.federation": "site_metrics attack_inputs nodes poisoning_node rounds round_report clusters "
+    "byzflow": f"{CORE_LAYERS} {RUNTIME_LAYERS}",
+    "byzflow.federation": "upgrade site_metrics attack_inputs nodes poisoning_node rounds round_report clusters "
     "programs runtime",
     "byzflow_flower": "internals arrays audit robust mods grids digits",
-    "byzflow_lightning": "internals reducer packages batches",
+    "byzflow_lightning": "upgrade internals reducer packages batches",
 }
-CORE_FRAMEWORKS = {"flwr", "lightning", "pytorch_lightning"}
+EXCEPTIONS = {
+    "An operator can be called, so its base class imports the floor that runs it, at the first call.": {
+        ("byzflow.engine.operator_base", "byzflow.engine.run.execute"),
+    },
+    "The manual has these names of the runtime at the top of a package. Each loads at its first use.": {
+        ("byzflow.__init__", "byzflow.federation.federation"),
+        ("byzflow.__init__", "byzflow.federation.nodes"),
+        ("byzflow_lightning.__init__", "byzflow_lightning.gossip.simulation.training"),
+    },
+    "In the runtime, objects that hold each other name each other's class in annotations.": {
+        ("byzflow.federation.rounds.adversary", "byzflow.federation.rounds.node_context"),
+        ("byzflow.federation.rounds.virtual_time", "byzflow.federation.rounds.schedule"),
+        ("byzflow.federation.runtime.lockstep_context", "byzflow.federation.runtime.lockstep"),
+        ("byzflow.federation.runtime.lockstep_context", "byzflow.federation.runtime.lockstep_batches"),
+        ("byzflow_compat.byzpy.contexts", "byzflow_compat.byzpy.decentralized"),
+        ("byzflow_compat.red.nodes", "byzflow_compat.red.topology_manager"),
+        ("byzflow_compat.red.remote_handle", "byzflow_compat.red.nodes"),
+        ("byzflow_compat.red.remote_handle", "byzflow_compat.red.topology_manager"),
+        ("byzflow_compat.red.replay", "byzflow_compat.red.nodes"),
+    },
+}
+"""The imports that may break a rule, by their reason."""
+ALLOWED_IMPORTS = frozenset().union(*EXCEPTIONS.values())
+FRAMEWORKS = {"flwr", "lightning", "pytorch_lightning"}
 HOLDERS = {"Receiver", "ArrayAggregator", "NodeAggregator", "RoundAggregator", "RobustServer"}
 """The receiver, and the hosts that decode updates for it. They are held, so that a change reaches all entry points."""
 ENTRY_POINTS = {"Robust", "GossipPeer", "Federation"}
 ENTRY_POINTS_OF_TRIALS = {"AttackedPeer", "GossipTraining", "_TrialRobust", "_OlderTrialRobust"}
 """These subclasses add attackers, build nodes or relax a check. None of them has a step of a round."""
-MAX_SOURCE_LINES = 136_100
+MAX_LINES = {"core": 97_400, "runtime": 38_700}
 MAX_STATEMENTS = 430
 MAX_MODULES = 20
-LARGE_FOLDERS = {"byzflow_aggregators", "byzflow_attacks", "byzflow.cli", "byzflow.actors", "byzflow.engine"}
-"""The first three list like things. In the other two, pickles and the manual name many of the modules."""
-TYPE_CIRCLES = {
-    *("byzflow.engine", "byzflow.transport", "byzflow.federation.rounds", "byzflow.federation.runtime"),
-    *("byzflow_compat.byzpy", "byzflow_compat.red"),
-}
-"""In these folders alone, two classes that hold each other may name each other under TYPE_CHECKING."""
-UNPICKLING = {"restore_state", "convert_state", "RemovedPart"}
-READERS = {
-    *("byzflow.__init__", "byzflow.aggregation.state", "byzflow.server", "byzflow.records.round_audit"),
-    *("byzflow.verdicts.conversion", "byzflow.verdicts.verdict", "byzflow.checkpoints.run_folder"),
-    *("byzflow.checkpoints.rewind", "byzflow.federation.runtime.run_saver", "byzflow.federation.runtime.saved_run"),
-    *("byzflow.config.data", "byzflow.config.build", "byzflow.config.resume", "byzflow.config.stored_split"),
-    *("byzflow.experiments.store", "byzflow.cli.report", "byzflow.cli.runtime.sweep", "byzflow.cli.rollback"),
-    *("byzflow_flower.robust.stored.checkpoint", "byzflow_flower.robust.stored.pickles", "byzflow_flower.robust.run"),
-    *("byzflow_flower.gossip.client", "byzflow_lightning.reducer.robust_reducer", "byzflow_lightning.gossip.run"),
-    *("byzflow_flower.robust.strategy", "byzflow_lightning.virtual_workers.callback"),
-}
-"""The modules that open a stored file or state. Others import `upgrade` only for their own `__setstate__`."""
+LARGE_FOLDERS = {"byzflow_aggregators", "byzflow_attacks", "byzflow.actors"}
+"""The first two list like things. In the third, pickles and the manual name many of the modules."""
 
 
 @cache
 def list_imports(code):
-    """Return each imported dotted name, and whether it is imported for types alone."""
-    nodes = list_ast_nodes(code)
-    blocks = [node for node in nodes if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"]
-    typing_only = {node for block in blocks for statement in block.body for node in ast.walk(statement)}
+    """Return each imported dotted name, also those within functions and those for types alone."""
     imports = []
-    for node in nodes:
+    for node in list_ast_nodes(code):
         if isinstance(node, ast.Import):
-            imports += [(alias.name, node in typing_only) for alias in node.names]
+            imports += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, "imports are absolute"
-            imports += [(f"{node.module}.{alias.name}", node in typing_only) for alias in node.names]
+            imports += [f"{node.module}.{alias.name}" for alias in node.names]
         elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("import_module", "__import__")):
             literal = re.match(r"f?'([\w.]+)", ast.unparse(node.args[0]))
-            imports += [(literal[1].rstrip("."), False)] if literal else []
+            imports += [literal[1].rstrip(".")] if literal else []
     return imports
 
 
@@ -79,82 +94,111 @@ def find_defining_module(name, sources):
             return module
     if f"{package}.__init__" not in sources:
         return None
-    exports = [path for path, _ in list_imports(sources[f"{package}.__init__"]) if path.endswith(f".{last}")]
+    exports = [path for path in list_imports(sources[f"{package}.__init__"]) if path.endswith(f".{last}")]
     return find_defining_module(exports[0], sources) if exports and exports[0] != name else f"{package}.__init__"
 
 
-def imports_upgrade_without_reading(module, name):
-    is_upgrade = name.split(".")[1:2] == ["upgrade"]
-    may_import = module in READERS or module.split(".")[1] == "upgrade" or name.rpartition(".")[2] in UNPICKLING
-    return is_upgrade and not may_import
+def get_half(module):
+    return "runtime" if any(f"{module}.".startswith(f"{part}.") for part in RUNTIME) else "core"
 
 
-def find_layer_violations(sources):
-    """Return one line for each import that breaks a rule."""
-    violations, graphs = [], {}
+def split_path(module):
+    """Return the folders and the name of a module. A dotted layer is one step."""
+    root, *steps = module.split(".")
+    if (layer := ".".join(steps[:2])) in LAYER_ORDERS.get(root, "").split():
+        return [root, layer, *steps[2:]]
+    return [root, *steps]
+
+
+def find_violations(sources, allowed=ALLOWED_IMPORTS):
+    """Return one line for each import that breaks a rule, and for each circle among the entries of a folder."""
+    violations, graphs = set(), {}
     for module, code in sources.items():
-        for name, for_types in list_imports(code):
+        for name in list_imports(code):
             root, defining_module = name.partition(".")[0], find_defining_module(name, sources)
-            if module.startswith("byzflow.") and (root.startswith("byzflow_") or root in CORE_FRAMEWORKS):
-                violations.append(f"{module} imports {name}, which is outside the core")
-            if defining_module is None:
+            if module.startswith("byzflow.") and (root.startswith("byzflow_") or root in FRAMEWORKS):
+                violations.add(f"{module} imports {name}, which is outside byzflow/")
+            if defining_module is None or (module, defining_module) in allowed:
                 continue
-            if imports_upgrade_without_reading(module, name):
-                violations.append(f"{module} imports {name}, but opens no stored file")
-            if root != module.partition(".")[0]:
-                continue
-            importer, imported = module.split("."), defining_module.split(".")
-            depth = next((i for i, (a, b) in enumerate(zip(importer, imported, strict=False)) if a != b), None)
-            if depth is None or "__init__" in (importer[depth], imported[depth]):
-                continue  # a package hands on the names below it
-            if depth == 1 and "upgrade" in (importer[1], imported[1]):
-                continue  # it builds the objects of all layers
+            if (get_half(module), get_half(defining_module)) == ("core", "runtime"):
+                violations.add(f"{module} imports {defining_module}, which is of the runtime")
+            importer, imported = split_path(module), split_path(defining_module)
+            depth = next((i for i, (a, b) in enumerate(zip(importer, imported, strict=False)) if a != b), 0)
+            if depth == 0 or "__init__" in (importer[depth], imported[depth]):
+                continue  # another package, or one that hands on the names below it
             folder = ".".join(importer[:depth])
             layers = LAYER_ORDERS.get(folder, "").split()
-            heights = {unit: height for height, layer in enumerate(layers) for unit in layer.split("+")}
-            low, high = heights.get(imported[depth], len(layers)), heights.get(importer[depth], len(layers))
-            is_beside = len(importer) == len(imported) == depth + 1
-            if low > high:
-                violations.append(f"{module} imports {defining_module}, which lies above it")
-            elif low == len(layers) and not (for_types and is_beside and folder in TYPE_CIRCLES):
+            heights = {layer: height for height, layer in enumerate(layers)}
+            if heights.get(imported[depth], len(layers)) > heights.get(importer[depth], len(layers)):
+                violations.add(f"{module} imports {defining_module}, which lies above it")
+            elif imported[depth] not in heights:
                 graphs.setdefault(folder, nx.DiGraph()).add_edge(importer[depth], imported[depth])
     for folder, graph in graphs.items():
         cycles = (cycle for cycle in nx.strongly_connected_components(graph) if len(cycle) > 1)
-        violations += [f"{folder} has a circle: {sorted(graph.subgraph(cycle).edges)}" for cycle in cycles]
-    return sorted(set(violations))
+        violations |= {f"{folder} has a circle: {sorted(graph.subgraph(cycle).edges)}" for cycle in cycles}
+    return sorted(violations)
 
 
 def test_imports_run_downwards():
-    assert find_layer_violations(read_sources()) == []
+    assert find_violations(read_sources()) == []
+
+
+def test_there_are_at_most_three_exceptions():
+    assert len(EXCEPTIONS) <= 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pair", sorted(ALLOWED_IMPORTS), ids=" imports ".join)
+def test_each_allowed_import_breaks_a_rule(pair):
+    assert find_violations(read_sources(), ALLOWED_IMPORTS - {pair}) != find_violations(read_sources())
+
+
+LAZY, FOR_TYPES = "def late():\n    ", "if TYPE_CHECKING:\n    "
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("module", "code"),
+    ("module", "code", "finding"),
     [
-        ("byzflow.rows", "import byzflow.api"),
-        ("byzflow.rows", "def late():\n    from byzflow.cli import run"),
-        ("byzflow.rows", "from byzflow import Federation"),
-        ("byzflow.rows", "if TYPE_CHECKING:\n    from byzflow.actors.backend import Backend"),
-        ("byzflow.common.system", "import_module('byzflow.config.config')"),
-        ("byzflow.cli.runtime.run", "import_module(f'byzflow_compat.{name}')"),
-        ("byzflow.cli.runtime.run", "import flwr"),
-        ("byzflow.peers.network.local", "from byzflow.federation.runtime.members import VirtualNode"),
-        ("byzflow.topology.graph", "from byzflow.topology import varying"),
-        ("byzflow.aggregation.monitor.senders", "if TYPE_CHECKING:\n    import byzflow.aggregation.round.receiver"),
-        ("byzflow.aggregation.round.heads", "if TYPE_CHECKING:\n    import byzflow.aggregation.round.receiver"),
-        ("byzflow.aggregation.round.receiver", "from byzflow.aggregation.upgrade.rules import can_follow"),
-        ("byzflow_flower.robust.step", "from byzflow.aggregation.upgrade.rules import can_follow"),
-        ("byzflow_flower.arrays.npy", "from byzflow_flower import Robust"),
-        ("byzflow_lightning.reducer.fsdp", "from byzflow_lightning.ddp import strategy"),
-        ("byzflow_lightning.flower.silent_trainers", "import byzflow_lightning.gossip.simulation.paused_fit"),
+        ("byzflow.rows", "from byzflow import Federation", "of the runtime"),
+        ("byzflow.__init__", "from byzflow.config.config import Config", "of the runtime"),
+        ("byzflow.cli.report", f"{LAZY}from byzflow.cli.runtime import report", "of the runtime"),
+        ("byzflow.common.system", "import_module('byzflow.config.config')", "of the runtime"),
+        ("byzflow.peers.network.local", "from byzflow.federation.runtime.members import VirtualNode", "of the runtime"),
+        ("byzflow_aggregators.mean", "from byzflow.ledger import Ledger", "of the runtime"),
+        ("byzflow_flower.robust.step", f"{FOR_TYPES}from byzflow.learning.task import Task", "of the runtime"),
+        ("byzflow_flower.digits.task", "from byzflow.learning import partition", "of the runtime"),
+        ("byzflow_lightning.ddp.callback", f"{LAZY}import byzflow_compat.messages", "of the runtime"),
+        (
+            "byzflow_lightning.flower.silent_trainers",
+            "import byzflow_lightning.gossip.simulation.paused_fit",
+            "of the runtime",
+        ),
+        ("byzflow.cli.runtime.run", "import_module(f'byzflow_compat.{name}')", "outside byzflow/"),
+        ("byzflow.cli.runtime.run", "import flwr", "outside byzflow/"),
+        ("byzflow.rows", "import byzflow.api", "above it"),
+        ("byzflow.rows", f"{FOR_TYPES}from byzflow.actors.backend import Backend", "above it"),
+        ("byzflow.upgrade.classes", f"{LAZY}from byzflow.aggregation.state import ByNode", "above it"),
+        ("byzflow.engine.passes.interface", f"{LAZY}from byzflow.gram import Gram", "above it"),
+        ("byzflow.operators", f"{LAZY}import byzflow.engine.run.execute", "above it"),
+        ("byzflow.learning.task", "import byzflow.config.config", "above it"),
+        ("byzflow_flower.arrays.npy", "from byzflow_flower import Robust", "above it"),
+        ("byzflow_lightning.reducer.fsdp", "from byzflow_lightning.ddp import strategy", "above it"),
+        ("byzflow.topology.graph", "from byzflow.topology import varying", "has a circle"),
+        ("byzflow.engine.traits", f"{LAZY}import byzflow.engine.operator_base", "has a circle"),
+        ("byzflow.config.data", f"{LAZY}import byzflow.config.upgrade.people", "has a circle"),
+        (
+            "byzflow.aggregation.monitor.senders",
+            f"{FOR_TYPES}import byzflow.aggregation.round.receiver",
+            "has a circle",
+        ),
+        ("byzflow.aggregation.round.heads", f"{FOR_TYPES}import byzflow.aggregation.round.receiver", "has a circle"),
     ],
 )
-def test_an_upward_import_is_found(module, code):
+def test_a_forbidden_import_is_found(module, code, finding):
     sources = read_sources()
-    assert set(find_layer_violations(sources | {module: f"{sources[module]}\n{code}\n"})) > set(
-        find_layer_violations(sources)
-    )
+    violations = find_violations(sources | {module: f"{sources[module]}\n{code}\n"})
+    assert any(finding in line for line in set(violations).difference(find_violations(sources)))
 
 
 def list_subclasses(sources, names):
@@ -209,15 +253,15 @@ def test_a_module_of_common_has_several_users():
     users = Counter(
         imported
         for code in sources.values()
-        for imported in {find_defining_module(name, sources) for name, _ in list_imports(code)}
+        for imported in {find_defining_module(name, sources) for name in list_imports(code)}
     )
     common = [module for module in sources if module.startswith("byzflow.common.") and not module.endswith("__init__")]
     assert [module for module in common if users[module] < 2] == []
 
 
-def test_each_part_of_the_core_has_a_layer():
-    parts = {module.split(".")[1] for module in read_sources() if module.startswith("byzflow.")}
-    assert parts - {"__init__", "upgrade"} == set(LAYER_ORDERS["byzflow"].replace("+", " ").split())
+def test_each_part_of_byzflow_has_a_layer():
+    parts = {split_path(module)[1] for module in read_sources() if module.startswith("byzflow.")}
+    assert parts - {"__init__"} == set(LAYER_ORDERS["byzflow"].split())
 
 
 def test_the_reference_lists_each_loose_module_of_the_core():
@@ -243,10 +287,20 @@ def test_files_are_short():
     assert {module: length for module, length in lengths.items() if length > MAX_STATEMENTS} == {}
 
 
-def test_the_source_stays_under_its_ceiling():
-    files = [file for folder in ("byzflow", "plugins", "strategies") for file in (ROOT / folder).rglob("*")]
-    lines = sum(file.read_bytes().count(b"\n") for file in files if file.suffix in (".py", ".c", ".h"))
-    assert 0 < lines <= MAX_SOURCE_LINES, "new code pays by deleting"
+def count_lines():
+    """Return the lines of Python and C in each half."""
+    lines = Counter()
+    for folder, root in ("byzflow", ROOT), ("plugins", ROOT / "plugins"), ("strategies", ROOT / "strategies"):
+        for file in (ROOT / folder).rglob("*"):
+            if file.suffix in (".py", ".c", ".h"):
+                module = ".".join(file.relative_to(root).with_suffix("").parts)
+                lines[get_half(module)] += file.read_bytes().count(b"\n")
+    return lines
+
+
+@pytest.mark.parametrize("half", MAX_LINES)
+def test_each_half_stays_under_its_ceiling(half):
+    assert 0 < count_lines()[half] <= MAX_LINES[half], "new code pays by deleting"
 
 
 def test_no_file_imports_from_a_test_file():
