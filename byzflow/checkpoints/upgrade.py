@@ -3,15 +3,13 @@
 import json
 import re
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from byzflow.aggregation.state import ByNode
 from byzflow.aggregation.upgrade.rules import upgrade_state
+from byzflow.verdicts.files import RunFile
 from byzflow.verdicts.rounds import name_node
 from byzflow.verdicts.suspect_history import Suspect, SuspectHistory
-
-if TYPE_CHECKING:
-    from byzflow.verdicts.files import RunFile
 
 
 def upgrade_checkpoint(saved: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -58,12 +58,9 @@ class Mean:
         if self.margin is None:
             return value
         if self.has_unit:
-            return f"{value} ± {_round_margin(self.margin)}"
+            rounded = float(f"{self.margin:.2g}")
+            return f"{value} ± {rounded:g}"
         return f"{value} ± {self.format_number(self.margin)}"
-
-
-def _round_margin(value: float) -> str:
-    return f"{float(f'{value:.2g}'):g}"
 
 
 @dataclass(frozen=True)

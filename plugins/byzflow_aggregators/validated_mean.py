@@ -1,4 +1,4 @@
-"""The class that pickles of the removed `validated_mean` name. `byzflow.aggregation.upgrade.rules` converts specs and states."""
+"""The class that pickles of the removed `validated_mean` name. `aggregation/upgrade/` converts specs and states."""
 
 from logging import getLogger
 from typing import Any
