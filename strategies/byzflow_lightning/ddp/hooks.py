@@ -39,7 +39,7 @@ class _OriginalState:
         self.changes: list[tuple[str, Any, Any]] = []  # name, value, and the earlier value or None
 
     def __call__(self) -> Any:
-        state = type(self.owner).__getstate__(self.owner)
+        state = getattr(type(self.owner), "__getstate__", vars)(self.owner)
         if not isinstance(state, dict):
             return state
         state = {name: value for name, value in state.items() if value is not self}
