@@ -85,7 +85,7 @@ FAMILIES := $(if $(IS_WEEKLY),1:,1:2)
 
 test-paths: export OMP_NUM_THREADS := 1
 test-paths: $(VENV)/ready-dev  ## run the numbers' tests on other kernels than `make test`, and on torch
-	set -e; paths=$$($(BIN)/python -c 'from byzflow.engine import kernels; print(*kernels.list_kernel_families()[$(FAMILIES)])'); \
+	set -e; paths=$$($(BIN)/python -c 'from byzflow.engine.passes.with_c import kernels; print(*kernels.list_kernel_families()[$(FAMILIES)])'); \
 	for path in $$paths torch; do \
 		BYZFLOW_KERNELS=$$path $(BIN)/python -m pytest -q -n 2 -m "$(PATH_MARKS)" $(NUMBERS); done
 

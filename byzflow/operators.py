@@ -264,6 +264,7 @@ class Attack(Operator):
     [[-2.0], [-2.0]]
     """
 
+    _extras_of_run: ClassVar[frozenset[str]] = frozenset({"own"})
     poisons: ClassVar[bool] = False
     """Whether it changes the training data of its nodes, by `poisoned`. `aim` then returns its targets."""
     f: int = faults("Number of Byzantine updates to produce.", le=MAX_ATTACK_ROWS)

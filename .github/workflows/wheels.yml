@@ -5,7 +5,7 @@ on:
   push:
     tags: ["v*"]
   pull_request:
-    paths: [hatch_build.py, pyproject.toml, "byzflow/engine/*.[ch]", .github/workflows/wheels.yml]
+    paths: [hatch_build.py, pyproject.toml, "byzflow/engine/passes/with_c/*.[ch]", .github/workflows/wheels.yml]
   workflow_dispatch:
 
 permissions:

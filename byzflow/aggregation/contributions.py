@@ -3,7 +3,6 @@
 import json
 import math
 from collections.abc import Collection, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -12,18 +11,16 @@ from numpy.typing import NDArray
 
 from byzflow.aggregation.arrays.model_arrays import find_statistics
 from byzflow.aggregation.arrays.state_dicts import Leaf, averages_statistics
-from byzflow.engine.array_passes import ArrayPasses, Indices, pack_sum
-from byzflow.engine.clamping import iter_shifted_tables
-from byzflow.engine.passes.with_c import kernels
-from byzflow.engine.passes.with_c.row_table import RowTable
+from byzflow.engine.array_passes import ArrayPasses, pack_sum
+from byzflow.engine.passes.interface import choose_passes
 from byzflow.engine.result import Aggregation
 from byzflow.engine.screening import ScreenedMixing
 from byzflow.errors import SpecError
 from byzflow.gram import Floats
-from byzflow.layout import CPU, Span
+from byzflow.layout import Span
 from byzflow.operators import ClampedMixing, Mixing, Operator, RowsOperator
 from byzflow.registry.auto import USE_AUTO, skip_filters
-from byzflow.rows import TILE_ELEMENTS, Shifted, view_as_tensor
+from byzflow.rows import Shifted, view_as_tensor
 
 Arrays = Mapping[str, Any]
 Client = int | str
@@ -139,7 +136,8 @@ class Sums:
                     offsets[leaves[name]] = place.start
                     factors[leaves[name]] = 1 / divisors.get(name, 1)
             terms[..., 1] *= factors
-            _add_terms([self._open_sum(sent.senders[places[row]]) for row in accepted], offsets, rows, terms)
+            sums = [self._open_sum(sent.senders[places[row]]) for row in accepted]
+            choose_passes(rows).add_clipped(sums, offsets, terms)
         self.rounds += 1
         return omitted
 
@@ -208,27 +206,3 @@ def _is_changed(change: Any, rows: Shifted, leaf: int, terms: Floats) -> bool:
     position = int(abs(change).argmax())
     values = rows.tile(Span(leaf, position, position + 1)).cpu().numpy()
     return bool(values[terms[leaf, :, 1] != 0].any())
-
-
-def _add_terms(sums: Sequence[Vector], offsets: Indices, rows: Shifted, terms: Floats) -> None:
-    """Add the terms of each row to its sum, in which each array begins at its offset. A factor of 0 touches nothing."""
-    library = kernels.load_library() if rows.layout.device == CPU else None
-    if library is None:
-        for span in rows.layout.spans(TILE_ELEMENTS):
-            start = offsets[span.leaf] + span.start
-            for row in np.flatnonzero(terms[span.leaf, :, 1]).tolist():
-                limit, factor = terms[span.leaf, row]
-                update = rows.take([row]).tile(span)[0].cpu().double().numpy()
-                sums[row][start : start + len(update)] += factor * update.clip(-limit, limit)
-        return
-    addresses = np.array([total.ctypes.data for total in sums], np.int64)
-    for table in iter_shifted_tables(rows):
-        leaves, starts, _ = np.array(table.spans).T
-        targets = addresses + BYTES_PER_NUMBER * (offsets[leaves] + starts)[:, None]
-        work = partial(_add_part, library, table, terms[leaves].tobytes(), targets.tobytes())
-        kernels.run_in_parts(work, table.d, kernels.TILE_WIDTH, rows.n)
-
-
-def _add_part(library: kernels.Library, table: RowTable, rule: bytes, targets: bytes, start: int, stop: int) -> None:
-    n = len(table.kinds)  # the last one is the origin
-    library.add_terms[table.dtype](table.addresses, table.lengths, table.kinds, n, start, stop, n - 1, rule, targets)

@@ -1,30 +1,29 @@
 """The passes of a sum in which each array of each row is clipped at its own scale. Their time is linear in the rows.
 
-The first pass measures three norms of each array, and the second one clips and sums. On the CPU, array_passes.h does
-both in place.
+The first pass measures three norms of each array, and the second one clips and sums.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property, partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
 
-from byzflow.engine.clamping import ClampedResult, iter_shifted_tables
-from byzflow.engine.passes.interface import fill_spans
-from byzflow.engine.passes.with_c import kernels
-from byzflow.engine.passes.with_c.row_table import KINDS, RowTable, get_kernel_dtype, pack_addresses
-from byzflow.engine.passes.with_torch.tiling import choose_tile_width
+from byzflow.engine.clamping import ClampedResult
+from byzflow.engine.passes.interface import choose_passes
 from byzflow.errors import ContractError
 from byzflow.gram import Floats
-from byzflow.layout import CPU, Flat, Span
-from byzflow.rows import MAX_MAGNITUDE, TILE_ELEMENTS, AnyRows, Rows, Shifted, clamp_to_float64
+from byzflow.layout import Flat
+from byzflow.rows import MAX_MAGNITUDE, AnyRows
+
+if TYPE_CHECKING:
+    from byzflow.engine.passes.with_torch.passes import Passes
 
 Indices = NDArray[np.int64]
+Addresses = Sequence[int]
 TINY = 1e-300
 MAX_FROZEN_SCALE = 0.1
 # Weight decay alone stays below this share of the usual change.
@@ -88,9 +87,6 @@ def pack_sum(rule: ClippedSum) -> Floats:
     return table
 
 
-Addresses = Sequence[int]
-
-
 class ModelLoss(ABC):
     """A `server_loss` that adds the update to a model. A kernel can then write that sum, without forming the update."""
 
@@ -123,17 +119,14 @@ class ArrayPasses:
         self._rows = rows
         self.n = rows.n
         self.sizes = np.array([leaf.numel for leaf in rows.layout.leaves], np.int64)
-        self._library = kernels.load_library() if rows.layout.device == CPU else None
-        self._tables = _list_tables_in_place(rows) if self._library else None
-        if rows.layout.device != CPU:
-            from byzflow.engine.passes.with_torch import passes
-
-            sums = passes.measure_arrays(rows)
-        else:
-            sums = self._measure_compiled(self._library) if self._library else self._measure_tiles()
+        sums = self._passes.measure_arrays()
         self.is_finite: NDArray[np.bool_] = np.isfinite(sums[..., 2].max(0))
         sums[:, ~self.is_finite] = 0
         self.norms = ArrayNorms.from_sums(sums)
+
+    @cached_property
+    def _passes(self) -> Passes:
+        return choose_passes(self._rows)
 
     @property
     def names(self) -> list[str]:
@@ -167,13 +160,7 @@ class ArrayPasses:
         is_array = arrays.ndim == 1 and ((arrays >= 0) & (arrays < len(self.sizes))).all()
         if not is_array or not ((positions >= 0) & (positions < self.sizes[arrays])).all():
             raise ContractError("pick_values needs k indices of arrays, and k positions from 0 to below their sizes")
-        if self._library and self._tables:
-            values = np.empty((self.n, len(arrays)))
-            for table in self._tables:
-                self._pick_from_table(self._library, table, arrays, positions, values)
-        else:
-            starts = np.cumsum(self.sizes) - self.sizes
-            values = self._rows.pick(torch.from_numpy(starts[arrays] + positions)).cpu().double().numpy()
+        values = self._passes.pick_values(arrays, positions)
         values[~self.is_finite] = 0
         return values.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=values)
 
@@ -206,173 +193,24 @@ class ArrayPasses:
 
     @cached_property
     def _has_candidate_kernel(self) -> bool:
-        if not (self._library and self._tables):
-            return False
-        leaves = self._rows.layout.leaves
-        return all(get_kernel_dtype(leaves[table.spans[0].leaf].dtype) == table.dtype for table in self._tables)
+        return self._passes.can_write_candidate()
 
     def _write_candidate(
         self, rule: ClippedSum, minuend: Flat | None, factor: float, model: Addresses | None, out: Addresses
     ) -> None:
-        assert self._library is not None
-        kernel = self._library.candidate
         rule = check_sum(rule, self.norms.l2.shape, "a candidate needs")
         packed = pack_sum(ClippedSum(rule.scales, rule.limits, rule.weights * self.is_finite))
         minuend_addresses = None if minuend is None else [array.data_ptr() for array in minuend]
-
-        def write_part(table: RowTable, start: int, stop: int) -> None:
-            arrays = [span.leaf for span in table.spans]
-            table_rule = packed.take(arrays, 0)
-            source = table.addresses, table.lengths, table.kinds, len(table.kinds)
-            operands = [_select_addresses(addresses, arrays) for addresses in (minuend_addresses, model, out)]
-            kind = KINDS[self._rows.layout.leaves[arrays[0]].dtype]
-            kernel[table.dtype](*source, start, stop, self.n, table_rule.ctypes.data, factor, *operands, kind)
-
-        for table in self._iter_tables():
-            kernels.run_in_parts(partial(write_part, table), table.d, kernels.TILE_WIDTH, self.n)
-
-    def _iter_tables(self) -> Iterable[RowTable]:
-        return self._tables or iter_shifted_tables(self._rows)
-
-    def _measure_compiled(self, library: kernels.Library) -> Floats:
-        n = self.n
-
-        def measure_part(table: RowTable, start: int, stop: int) -> Floats:
-            part = np.zeros((len(table.spans), n, 3))
-            source = table.addresses, table.lengths, table.kinds, len(table.kinds)
-            library.array_norms[table.dtype](*source, start, stop, n, part.ctypes.data)
-            return part
-
-        sums = np.zeros((len(self.sizes), n, 3))
-        for table in self._iter_tables():
-            arrays = [span.leaf for span in table.spans]
-            measure = partial(measure_part, table)
-            for part in kernels.run_in_parts(measure, table.d, kernels.TILE_WIDTH, n, kernels.MAX_SUM_PARTS):
-                sums[arrays, :, :2] += part[..., :2]
-                sums[arrays, :, 2] = np.maximum(sums[arrays, :, 2], part[..., 2])
-        return sums
-
-    def _pick_from_table(
-        self, library: kernels.Library, table: RowTable, arrays: Indices, positions: Indices, out: Floats
-    ) -> None:
-        lines = np.full(len(self.sizes), -1, np.int64)
-        lines[[span.leaf for span in table.spans]] = range(len(table.spans))
-        columns = np.flatnonzero(lines[arrays] >= 0)
-        places = np.array([lines[arrays[columns]], positions[columns]], np.int64)
-        is_whole = len(columns) == len(arrays)
-        values = out if is_whole else np.empty((self.n, len(columns)))
-        source = table.addresses, table.kinds, len(table.kinds), self.n
-        wanted = places[0].ctypes.data, places[1].ctypes.data, len(columns)
-        library.pick[table.dtype](*source, *wanted, values.ctypes.data)
-        if not is_whole:
-            out[:, columns] = values
-
-    def _sum_compiled(self, library: kernels.Library, rule: Floats, audit: bool) -> tuple[Flat, Floats]:
-        """Return the sum, and (n, 2): each row's product with its term of the sum, and its squared distance."""
-        n = self.n
-
-        def sum_table(table: RowTable, out: bytes, out_kind: int) -> Floats:
-            source = table.addresses, table.lengths, table.kinds, len(table.kinds)
-            table_rule = rule.take([span.leaf for span in table.spans], 0)
-
-            def sum_part(start: int, stop: int) -> Floats:
-                part = np.zeros((n, 2))
-                results = out, out_kind, part.ctypes.data if audit else None
-                library.clipped_sum[table.dtype](*source, start, stop, n, table_rule.ctypes.data, *results)
-                return part
-
-            parts = kernels.run_in_parts(sum_part, table.d, kernels.TILE_WIDTH, n, kernels.MAX_SUM_PARTS)
-            table_sums: Floats = np.add.reduce(parts)
-            return table_sums
-
-        answers = self._rows.layout.empty(1)
-        sums = np.zeros((n, 2))
-        for table in self._iter_tables():
-            sums += fill_spans(answers, table, partial(sum_table, table))
-        return answers[0], sums
-
-    def _iter_blocks(self) -> Iterator[tuple[Span, list[slice]]]:
-        """Yield spans, each with the groups of rows to read together. Each piece of a row costs microseconds."""
-        rows = self._rows
-        is_stored = isinstance(rows, Rows | Shifted)
-        for span in rows.layout.spans(TILE_ELEMENTS if is_stored else choose_tile_width(rows)):
-            height = TILE_ELEMENTS // (span.stop - span.start) if is_stored else rows.n
-            yield span, [slice(first, first + height) for first in range(0, rows.n, height)]
-
-    def _read_block(self, span: Span, group: slice) -> Tensor:
-        return self._rows.take(range(self.n)[group]).tile(span)
-
-    def _measure_tiles(self) -> Floats:
-        sums = torch.zeros((len(self.sizes), self.n, 3), dtype=torch.float64, device=CPU)
-        for span, groups in self._iter_blocks():
-            for group in groups:
-                l1, squares, peaks = sums[span.leaf, group].unbind(1)
-                tile = self._read_block(span, group).abs_()
-                peaks.copy_(torch.maximum(peaks, tile.amax(1).double()))
-                tile = clamp_to_float64(tile)
-                l1 += tile.sum(1)
-                squares += tile.square_().sum(1)
-        return sums.numpy()
-
-    def _sum_tiles(self, rule: Floats, audit: bool) -> tuple[Flat, Floats]:
-        """Return the same as `_sum_compiled`, with torch."""
-        layout = self._rows.layout
-        table = torch.from_numpy(rule)
-        (answer,) = layout.empty(1)
-        sums = table.new_zeros((self.n, 2))
-        for span, groups in self._iter_blocks():
-            total = table.new_zeros(span.stop - span.start)
-            for group in groups:
-                if not rule[span.leaf, group, 1].any():
-                    continue
-                limits, weights = table[span.leaf, group].unbind(1)
-                tile = clamp_to_float64(self._read_block(span, group))
-                if not self.is_finite[group].all():
-                    tile.nan_to_num_(0, 0, 0)
-                clipped = tile.clamp(-limits[:, None], limits[:, None])
-                total += weights @ clipped
-                if audit:
-                    sums[group, 0] += weights * clipped.mul_(tile).sum(1)
-            answer[span.leaf][span.start : span.stop] = total
-            if audit:
-                for group in groups:
-                    sums[group, 1] += clamp_to_float64(self._read_block(span, group)).sub_(total).square_().sum(1)
-        return answer, sums.numpy() if audit else np.empty(0)
+        self._passes.write_candidate(packed, factor, minuend_addresses, model, out)
 
 
 def sum_rows(passes: ArrayPasses, rule: ClippedSum, audit: bool = False) -> ClampedResult:
     """Run the second pass with a checked sum. In the audit, a row's weight is lower by the share that was clipped."""
     rule = ClippedSum(rule.scales, rule.limits, rule.weights * passes.is_finite)
-    if passes._library:
-        answer, sums = passes._sum_compiled(passes._library, pack_sum(rule), audit)
-    elif passes._rows.layout.device != CPU:
-        from byzflow.engine.passes.with_torch import passes
-
-        answer, sums = passes.sum_clipped(passes._rows, pack_sum(rule), audit)
-    else:
-        answer, sums = passes._sum_tiles(pack_sum(rule), audit)
+    answer, sums = passes._passes.sum_clipped(pack_sum(rule), passes.is_finite, audit)
     if not audit:
         return ClampedResult(answer)
     squares = passes.norms.row_squares
     weights = np.divide(sums[:, 0], squares, out=rule.weights.copy(), where=squares > 0)
     distances = np.sqrt(np.where(passes.is_finite, sums[:, 1], np.inf))
     return ClampedResult(answer, torch.from_numpy(weights), torch.from_numpy(distances))
-
-
-def _select_addresses(addresses: Addresses | None, arrays: Sequence[int]) -> bytes | None:
-    if addresses is None:
-        return None
-    return pack_addresses([addresses[array] for array in arrays])
-
-
-def _list_tables_in_place(rows: AnyRows) -> Sequence[RowTable] | None:
-    """Return the tables of whole arrays, which all passes can share; None if they would hold large copies."""
-    if not isinstance(rows, Rows | Shifted):
-        return None
-    tables = []
-    for table in iter_shifted_tables(rows):
-        has_copies = any(tensor.ndim == 2 for tensor in table.tensors)
-        if has_copies:
-            return None
-        tables.append(table)
-    return tables

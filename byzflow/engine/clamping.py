@@ -1,27 +1,20 @@
 """The two passes of a weighted sum whose values are cut to the fences of their column.
 
 The first pass sums the Gram and two powers of each row's values. The second one ranks a tile, cuts it and combines it.
-On the CPU, clamping.h does that in place. With torch, and so on a GPU, the powers take one more reading of the rows.
+The compiled kernels do that in place. With torch, and so on a GPU, the powers take one more reading of the rows.
 """
 
-import ctypes
-from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.engine.device_tiles import allocate_answers, group_leaves, group_spans, pair_tiles, read_spans
-from byzflow.engine.passes.interface import compute_inner_products, fill_spans
-from byzflow.engine.passes.with_c import kernels
-from byzflow.engine.passes.with_c.row_table import RowTable, iter_row_tables
-from byzflow.engine.passes.with_torch.tiling import choose_tile_width
+from byzflow.engine.passes.interface import choose_passes
 from byzflow.gram import Floats, Gram
-from byzflow.layout import CPU, Flat, create_on_cpu, send_to_device
-from byzflow.ranks import RankMean, select_ranks
-from byzflow.rows import AnyRows, Mixed, Rows, Shifted, clamp_to_float64
+from byzflow.layout import Flat, create_on_cpu
+from byzflow.rows import AnyRows, Mixed, Rows, Shifted
 
 MAX_POWER_SUM = 1e300  # sums over shards must be finite
 
@@ -68,26 +61,11 @@ class ClampedResult(NamedTuple):
     distances: Tensor | None = None
 
 
-class Clamping(ctypes.Structure):
-    """A `ClampedSum` as the kernel takes it."""
-
-    _fields_ = (
-        ("scales", ctypes.c_void_p),
-        ("weights", ctypes.c_void_p),
-        ("margin", ctypes.c_double),
-        ("slack", ctypes.c_double),
-    )
-
-
 @create_on_cpu
 def measure_rows(rows: AnyRows) -> RowMeasures:
     """Run the first pass. For a shard, the measures are those of the whole rows."""
-    if lib := _choose_library(rows):
-        inner, powers, bad = _measure_compiled(lib, rows)
-    else:
-        powers = _sum_powers(rows)  # first, so that the host waits for a device only once
-        inner, bad = compute_inner_products(rows, [])
-    limited = np.minimum(powers.numpy(force=True), MAX_POWER_SUM)
+    inner, powers, bad = choose_passes(rows).measure_powers()
+    limited = np.minimum(powers, MAX_POWER_SUM)
     limited[bad.numpy()] = 0
     return RowMeasures(*rows.layout.everywhere(inner, torch.from_numpy(limited), bad))
 
@@ -99,10 +77,8 @@ def sum_clamped_rows(
     """Choose the weights and the fences by `weigh_rows`, and run the second pass."""
     gram = Gram(measures.inner, rows.n, infinite=measures.bad if bool(measures.bad.any()) else None)
     rule = weigh_rows(gram, measures.powers.numpy())
-    if lib := _choose_library(rows):
-        answer, sums = _sum_compiled(lib, rows, rule, audit)
-    else:
-        answer, sums = _sum_tiles(rows, rule, audit)
+    factors = np.array([rule.scales, rule.weights], np.float64)
+    answer, sums = choose_passes(rows).sum_clamped(factors, rule.f, rule.margin, float(rule.slack), audit)
     if not audit:
         return ClampedResult(answer)
     (sums,) = rows.layout.everywhere(sums.cpu().masked_fill(measures.bad[:, None], 0))
@@ -134,94 +110,3 @@ def unmix_selected_rows(rows: AnyRows) -> AnyRows:
     if np.array_equal(rows.lines, selection):
         return Shifted(stored.take(indices.tolist()), stored.take([stored.n - 1]))
     return rows
-
-
-def _choose_library(rows: AnyRows) -> kernels.Library | None:
-    if rows.layout.device != CPU or rows.n > kernels.MAX_RANKED_ROWS:
-        return None
-    return kernels.load_library()
-
-
-def iter_shifted_tables(rows: AnyRows) -> Iterator[RowTable]:
-    """Yield the tables of the rows. That of shifted rows ends with their origin."""
-    parts = [rows.rows, rows.origin] if isinstance(rows, Shifted) else [rows]
-    return iter_row_tables(parts, rows.layout, kernels.get_sum_order())
-
-
-def _measure_compiled(lib: kernels.Library, rows: AnyRows) -> list[Tensor]:
-    """Return the inner products, the powers, and which rows hold NaN or Inf."""
-    n = rows.n
-
-    def measure_part(table: RowTable, start: int, stop: int) -> tuple[Floats, Floats, np.ndarray]:
-        count = len(table.kinds)
-        inner, powers, bad = np.empty((count + 1, count + 1)), np.zeros((n, 2)), np.zeros(n, np.bool_)
-        results = inner.ctypes.data, bad.ctypes.data, powers.ctypes.data
-        measure = lib.measure[table.dtype]
-        kernels.check_status(measure(table.addresses, table.lengths, table.kinds, count, start, stop, n, *results))
-        return inner[: n + 1, : n + 1], powers, bad  # the origin of shifted rows takes the place of zero
-
-    totals = np.zeros((n + 1, n + 1)), np.zeros((n, 2)), np.zeros(n, np.bool_)
-    for table in iter_shifted_tables(rows):
-        for part in kernels.run_gram_parts(partial(measure_part, table), table):
-            for total, sums in zip(totals, part, strict=True):
-                total += sums
-    return [*map(torch.from_numpy, totals)]
-
-
-def _sum_powers(rows: AnyRows) -> Tensor:
-    """Return the powers of `RowMeasures`, on the rows' device."""
-    sums = torch.zeros((rows.n, 2), dtype=torch.float64, device=rows.layout.device)
-    for leaves in group_leaves(rows.layout).values():
-        for spans in group_spans(rows.layout, leaves, choose_tile_width(rows)):
-            tile = clamp_to_float64(read_spans(rows, spans)).abs_()
-            sums[:, 0] += tile.sum(1)
-            sums[:, 1] += tile.square_().square_().sum(1)
-    return sums
-
-
-def _sum_compiled(lib: kernels.Library, rows: AnyRows, rule: ClampedSum, audit: bool) -> tuple[Flat, Tensor]:
-    """Return the sum, and (n, 2): each scaled row's product with its cut form, and the row's squared distance."""
-    n, answers, sums = rows.n, rows.layout.empty(1), np.zeros((rows.n, 2))
-    program, _network = kernels.compile_rule(RankMean(rule.f, n - rule.f), n, True)
-    factors = np.array([rule.scales, rule.weights], np.float64)
-    clamping = Clamping(factors[0].ctypes.data, factors[1].ctypes.data, rule.margin, float(rule.slack))
-
-    def sum_table(table: RowTable, out: bytes, out_kind: int) -> Floats:
-        source = table.addresses, table.lengths, table.kinds, len(table.kinds)
-        work = n, ctypes.byref(program), ctypes.byref(clamping), out, out_kind
-
-        def sum_part(start: int, stop: int) -> Floats:
-            part_sums = np.zeros((n, 2))
-            address = part_sums.ctypes.data if audit else None
-            kernels.check_status(lib.clamp[table.dtype](*source, start, stop, *work, address))
-            return part_sums
-
-        fixed_parts = kernels.MAX_SUM_PARTS if audit else 0  # so that the sums have the same bits with any threads
-        table_sums: Floats = np.add.reduce(kernels.run_in_parts(sum_part, table.d, kernels.TILE_WIDTH, n, fixed_parts))
-        return table_sums
-
-    for table in iter_shifted_tables(rows):
-        sums += fill_spans(answers, table, partial(sum_table, table))
-    return answers[0], torch.from_numpy(sums)
-
-
-def _sum_tiles(rows: AnyRows, rule: ClampedSum, audit: bool) -> tuple[Flat, Tensor]:
-    """Return the same as `_sum_compiled`, with torch. The sums of the audit stay on the rows' device."""
-    layout = rows.layout
-    scales, weights = send_to_device(torch.from_numpy(np.array([rule.scales, rule.weights])), layout.device)
-    is_unused = (scales == 0)[:, None]
-    answers, blocks = allocate_answers(layout, 1)
-    sums = torch.zeros((rows.n, 2), dtype=torch.float64, device=layout.device)
-    for leaves, block in blocks:
-        for spans, target in pair_tiles(layout, leaves, block, choose_tile_width(rows)):
-            tile = clamp_to_float64(read_spans(rows, spans))
-            scaled = (tile * scales[:, None]).masked_fill_(is_unused, 0)
-            middle = select_ranks(scaled, rule.f, rows.n - rule.f)
-            room = rule.margin * (middle[-1] - middle[0]) + float(rule.slack)
-            cut = scaled.clamp(middle[0] - room, middle[-1] + room)
-            result = weights @ cut
-            target.copy_(result)
-            if audit:
-                sums[:, 0] += cut.mul_(scaled).sum(1)
-                sums[:, 1] += tile.sub_(result).square_().sum(1)
-    return answers[0], sums

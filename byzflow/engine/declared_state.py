@@ -4,28 +4,23 @@ Between two calls, each part is an extra of its own name. A part by sender is a 
 for the default. So it follows its sender through rejections, sampling and checkpoints.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import cache
 from numbers import Real
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from byzflow.common.type_hints import read_signature
-from byzflow.engine.extras import PerRow
+from byzflow.engine.extras import PerRow, Stage
 from byzflow.errors import ContractError, ExtraError, sanitize_line
 from byzflow.gram import Floats
 from byzflow.verdicts.evidence import STRONG, WEAK, Evidence, Source
-
-if TYPE_CHECKING:
-    from byzflow.engine.operator_base import Operator
 
 STATE = "state"
 
@@ -169,9 +164,9 @@ def shared_state(default: float | None = None) -> Any:
     return Declaration(default)
 
 
-def get_declared_state(cls: type[Operator]) -> Mapping[str, Declaration]:
+def get_declared_state(cls: type) -> Mapping[str, Declaration]:
     """Return the parts of an operator class's state by name. Raises ContractError if they could not arrive."""
-    return _read_declarations(cls)  # type: ignore[arg-type]  # classes do hash
+    return _read_declarations(cls)
 
 
 @cache
@@ -191,13 +186,13 @@ def _read_declarations(cls: type) -> Mapping[str, Declaration]:
     return declared
 
 
-def get_sender_state(operator: Operator) -> dict[str, Declaration]:
+def get_sender_state(operator: Stage) -> dict[str, Declaration]:
     """Return the parts by sender of all stages."""
     parts = (part for stage in operator.parts for part in get_declared_state(type(stage)).items())
     return {name: declaration for name, declaration in parts if declaration.is_by_sender}
 
 
-def open_state(stage: Operator, extras: Mapping[str, Any], n: int) -> dict[str, Any]:
+def open_state(stage: Stage, extras: Mapping[str, Any], n: int) -> dict[str, Any]:
     """Return the argument `state` for a call with n rows, by its name; {} without one. It holds copies."""
     declared = get_declared_state(type(stage))
     if not declared:
@@ -221,13 +216,13 @@ def open_state(stage: Operator, extras: Mapping[str, Any], n: int) -> dict[str, 
     return {STATE: SimpleNamespace(**values)}
 
 
-def replace_state_extras(stage: Operator, extras: Mapping[str, Any], n: int) -> dict[str, Any]:
+def replace_state_extras(stage: Stage, extras: Mapping[str, Any], n: int) -> dict[str, Any]:
     """Return the arguments of a stage's method: its extras, with `state` in place of the declared ones."""
     declared = get_declared_state(type(stage))
     return {name: value for name, value in extras.items() if name not in declared} | open_state(stage, extras, n)
 
 
-def close_state(stage: Operator, arguments: Mapping[str, Any], n: int) -> dict[str, Any]:
+def close_state(stage: Stage, arguments: Mapping[str, Any], n: int) -> dict[str, Any]:
     """Return the extras of the next call, after the method has run. Raises ContractError for an invalid state."""
     declared = get_declared_state(type(stage))
     if not declared:
@@ -249,7 +244,7 @@ def close_state(stage: Operator, arguments: Mapping[str, Any], n: int) -> dict[s
     return extras
 
 
-def pack_state(operator: Operator, extras: Mapping[str, Any]) -> dict[str, Any]:
+def pack_state(operator: Stage, extras: Mapping[str, Any]) -> dict[str, Any]:
     """Return the extras with the declared state as arrays and integers, which a ledger stores exactly."""
     packed = dict(extras)
     for stage in operator.parts:
@@ -261,13 +256,13 @@ def pack_state(operator: Operator, extras: Mapping[str, Any]) -> dict[str, Any]:
     return packed
 
 
-def unpack_state(operator: Operator, extras: Mapping[str, Any]) -> dict[str, Any]:
+def unpack_state(operator: Stage, extras: Mapping[str, Any]) -> dict[str, Any]:
     """Return the extras from a result of `pack_state` that was read as tensors."""
     tables = {name: declaration for name, declaration in get_sender_state(operator).items() if name in extras}
     return {**extras, **{name: tables[name].split_table(extras[name].numpy()) for name in tables}}
 
 
-def _check_table(stage: Operator, name: str, declaration: Declaration, value: Any, n: int) -> Floats:
+def _check_table(stage: Stage, name: str, declaration: Declaration, value: Any, n: int) -> Floats:
     table = np.asarray(value)
     if table.dtype.kind not in "bfiu" or table.ndim != 1 + declaration.is_vector or len(table) != n:
         expected = f"({n}, k)" if declaration.is_vector else f"({n},), or be declared with vector=True"
@@ -275,6 +270,6 @@ def _check_table(stage: Operator, name: str, declaration: Declaration, value: An
     return table if declaration.is_vector else table[:, None]
 
 
-def _computes_with_numpy(stage: Operator) -> bool:
+def _computes_with_numpy(stage: Stage) -> bool:
     """Return whether the stage is a `ClampedMixing`, whose measures are NumPy arrays."""
     return stage.kind == "rows" and hasattr(stage, "weights")

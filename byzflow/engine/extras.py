@@ -5,13 +5,11 @@ arguments in COMMON_EXTRAS mean the same in every operator. All code that remove
 uses this module.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from operator import index
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -19,8 +17,26 @@ from torch import Tensor
 
 from byzflow.errors import ExtraError
 
-if TYPE_CHECKING:
-    from byzflow.engine.operator_base import Operator
+
+class Stage(Protocol):
+    """What an `Operator` declares about its extras."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def kind(self) -> str: ...
+    @property
+    def per_row(self) -> tuple[str, ...]: ...
+    @property
+    def row_numbers(self) -> tuple[str, ...]: ...
+    @property
+    def memories(self) -> frozenset[str]: ...
+    @property
+    def accepts(self) -> frozenset[str]: ...
+    @property
+    def vector_names(self) -> frozenset[str]: ...
+    @property
+    def parts(self) -> Sequence[Stage]: ...
 
 
 class PerRow(list[Any]):
@@ -170,18 +186,18 @@ def join_declarations(declarations: Iterable[Any]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(name for names in collections for name in names))
 
 
-def get_declared_extras(operator: Operator) -> dict[str, RowEntries]:
+def get_declared_extras(operator: Stage) -> dict[str, RowEntries]:
     """Return the arguments that an operator declares in `per_row` and `row_numbers`."""
     entries = {name: RowEntries(name) for name in join_declarations([operator.per_row])}
     return entries | {name: RowNumbers(name) for name in join_declarations([operator.row_numbers])}
 
 
-def get_per_row_extras(operator: Operator) -> dict[str, RowEntries]:
+def get_per_row_extras(operator: Stage) -> dict[str, RowEntries]:
     """Return all arguments of an operator that refer to single rows, by name."""
     return {**get_declared_extras(operator), **COMMON_EXTRAS}
 
 
-def select_extras(operator: Operator, extras: Mapping[str, Any], rows: Sequence[int], n: int) -> dict[str, Any]:
+def select_extras(operator: Stage, extras: Mapping[str, Any], rows: Sequence[int], n: int) -> dict[str, Any]:
     """Return the extras of a call for these rows of n, as the operator takes them. Raises ExtraError if invalid."""
     if not extras:
         return {}
@@ -197,7 +213,7 @@ def select_extras(operator: Operator, extras: Mapping[str, Any], rows: Sequence[
 
 
 def select_extras_with_votes(
-    operator: Operator, extras: Mapping[str, Any], rows: Sequence[int], n: int, votes: int = 0, own: bool = False
+    operator: Stage, extras: Mapping[str, Any], rows: Sequence[int], n: int, votes: int = 0, own: bool = False
 ) -> dict[str, Any]:
     """Return the extras for these rows of n, followed by `votes` votes. With `own`, a vote repeats the first row."""
     kinds, fitted = get_per_row_extras(operator), dict[str, Any]()
@@ -210,7 +226,7 @@ def select_extras_with_votes(
     return fitted
 
 
-def _select_undeclared(operator: Operator, name: str, value: Any, rows: Sequence[int], n: int) -> Any:
+def _select_undeclared(operator: Stage, name: str, value: Any, rows: Sequence[int], n: int) -> Any:
     """Return an argument that is not declared to refer to rows. A per-row state still follows its rows."""
     if isinstance(value, PerRow) or name in operator.memories:
         if len(value) != n:
@@ -219,7 +235,7 @@ def _select_undeclared(operator: Operator, name: str, value: Any, rows: Sequence
     return value
 
 
-def describe_undeclared_extra(operator: Operator, extras: Mapping[str, Any], rows: Sequence[int], n: int) -> str:
+def describe_undeclared_extra(operator: Stage, extras: Mapping[str, Any], rows: Sequence[int], n: int) -> str:
     """Return a warning about an undeclared argument that may list rows whose numbers change; "" without one.
 
     A malicious participant could choose these rows. A class that sets the declaration, also to (), gets no warning.
@@ -243,14 +259,14 @@ def describe_undeclared_extra(operator: Operator, extras: Mapping[str, Any], row
     return ""
 
 
-def check_stage_extras(stage: Operator, extras: Mapping[str, Any], stage_rows: int, n: int) -> None:
+def check_stage_extras(stage: Stage, extras: Mapping[str, Any], stage_rows: int, n: int) -> None:
     """Raise ExtraError if a stage of a chain takes per-row extras for n rows, and gets another number of rows."""
     if stage_rows != n:
         for name in extras.keys() & stage.accepts & get_per_row_extras(stage).keys():
             raise ExtraError(f"{name} refers to {n} rows, and an earlier stage makes {stage_rows} for {stage.name}")
 
 
-def convert_state_to_per_row(stage: Operator, state: Mapping[str, Any], stage_rows: int, n: int) -> dict[str, Any]:
+def convert_state_to_per_row(stage: Stage, state: Mapping[str, Any], stage_rows: int, n: int) -> dict[str, Any]:
     """Return the state of a stage, with one entry a row in the parts that refer to rows.
 
     Raises ExtraError if it has such parts, and an earlier stage changed the number of rows from n to `stage_rows`.
@@ -266,7 +282,7 @@ def convert_state_to_per_row(stage: Operator, state: Mapping[str, Any], stage_ro
 
 
 def expand_state(
-    operator: Operator, state: Mapping[str, Any], rows: Sequence[int], n: int, old_extras: Mapping[str, Any]
+    operator: Stage, state: Mapping[str, Any], rows: Sequence[int], n: int, old_extras: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return a state whose per-row parts have an entry for each of n input rows. A rejected row keeps its old entry."""
     if len(rows) == n:

@@ -6,20 +6,17 @@ from collections.abc import Callable, Mapping
 from copy import copy
 from dataclasses import MISSING, dataclass, field, replace
 from functools import cache
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Self, cast
 
 from byzflow.bounds import Bounds
 from byzflow.common.type_hints import read_signature
 from byzflow.engine.declared_state import STATE, Exclusion, LossReport, get_declared_state
-from byzflow.engine.result import Aggregation, StateOfAuto
+from byzflow.engine.result import Aggregation, Plan, StateOfAuto
 from byzflow.engine.traits import NO_REPORT, NO_TRAITS, StateReport, Traits
 from byzflow.errors import NotEnoughSenders
 from byzflow.gram import Gram
 from byzflow.parameters import format_spec_value, list_parameters
 from byzflow.rows import AnyRows, Rows
-
-if TYPE_CHECKING:
-    from byzflow.engine.run.plan import Plan
 
 METHODS = ("weights", "finish", "columns", "produce")
 Nonfinite = Literal["reject", "raise", "keep"]
@@ -101,6 +98,7 @@ class Operator:
     starts_from_own: ClassVar[bool] = False
     """Whether the result starts from the participant's own row, which is row `reference_index`."""
     _is_parsed_auto: ClassVar[bool] = False
+    _extras_of_run: ClassVar[frozenset[str]] = frozenset()
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -250,9 +248,7 @@ class Operator:
 
     def __rshift__(self, rest: Operator) -> Operator:
         """Return the chain of this operator and the next ones, as in `nnm >> median`."""
-        from byzflow.operators import Chain
-
-        return NotImplemented if rest.composed else Chain((*self.parts, *rest.parts))
+        return NotImplemented if rest.composed else _import_engine().join((*self.parts, *rest.parts))
 
     @property
     def parts(self) -> tuple[Operator, ...]:
@@ -261,13 +257,11 @@ class Operator:
 
     def run(self, rows: Any, *, nonfinite: Nonfinite, audit: bool | None = False, **extras: Any) -> Aggregation:
         """Return the same as `explain`: with audit=False without weights and distances, with None only the value."""
-        return _import_engine()(self, rows, nonfinite, extras, audit)
+        return _import_engine().run(self, rows, nonfinite, extras, audit)
 
     def plan(self, n: int, d: int) -> Plan:
         """Return the passes over n rows of d float32 coordinates, with their expected time on this machine."""
-        from byzflow.engine.run.plan import estimate_plan
-
-        return estimate_plan(self, n, d)
+        return _import_engine().plan(self, n, d)
 
     def __str__(self) -> str:
         """Return the text from which `byzflow.parse` makes the same operator."""
@@ -290,12 +284,18 @@ def mark_as_auto(operator: Operator) -> Operator:
     return marked
 
 
-@cache
-def _import_engine() -> Callable[..., Aggregation]:
-    """Return `execute_operator`, whose module imports this one. An import in every call would be slow."""
-    from byzflow.engine.run.execute import execute_operator
+class _Engine(NamedTuple):
+    join: Callable[[tuple[Operator, ...]], Operator]
+    plan: Callable[[Operator, int, int], Plan]
+    run: Callable[..., Aggregation]
 
-    return execute_operator
+
+@cache
+def _import_engine() -> _Engine:
+    """Return what makes, plans and runs a chain. It imports this module, and an import in every call would be slow."""
+    from byzflow.engine.run.execute import Chain, estimate_plan, execute_operator
+
+    return _Engine(Chain, estimate_plan, execute_operator)
 
 
 def get_keyword_names(cls: type[Operator], method: str, required_only: bool = False) -> frozenset[str]:
@@ -316,10 +316,7 @@ def _read_keywords(function: Any, required_only: bool) -> frozenset[str]:
 @cache
 def get_extra_names(cls: type[Operator]) -> frozenset[str]:
     """Return the names of the extras that an operator class takes: vectors, keyword-only arguments and its state."""
-    from byzflow.operators import Attack
-
     names = frozenset().union(*(get_keyword_names(cls, method) for method in METHODS))
-    attack_extras = frozenset({"own"}) if issubclass(cls, Attack) else frozenset()
     if declared := get_declared_state(cls):
         names = (names - {STATE}).union(declared)
-    return frozenset(cls.vectors) | cls.memories | names | attack_extras
+    return frozenset(cls.vectors) | cls.memories | names | cls._extras_of_run

@@ -144,8 +144,8 @@ def test_many_arrays_have_the_same_bits_on_any_number_of_threads(spec, dtype, mo
 
 
 def test_all_arrays_of_a_model_take_one_call_of_a_kernel(monkeypatch) -> None:
-    tables, compute_gram = [], kernels.compute_gram
-    monkeypatch.setattr(kernels, "compute_gram", lambda *args: tables.append(args[1]) or compute_gram(*args))
+    tables, run_parts = [], kernels.run_gram_parts
+    monkeypatch.setattr(kernels, "run_gram_parts", lambda *args: tables.append(args[1]) or run_parts(*args))
     byzflow.aggregate("arc | caf", [split_into_layers(row, [10] * 200) for row in draw_rows(5, 2000)], f=1)
     assert [len(table.spans) for table in tables] == [200]
 

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 import byzflow
 from byzflow.aggregation.participation import aggregate_round
-from byzflow.engine import model_clamping
 from byzflow.engine.passes.with_c import kernels
+from byzflow.engine.passes.with_c.stacks import ModelStack
 from byzflow.errors import ExtraError, SpecError
 from tests.operators.adam_updates import concentrate_first_update, draw_adam_updates
 from tests.operators.stacks import run_problems
@@ -86,7 +86,7 @@ def test_a_stack_gives_the_results_of_single_calls_on_both_paths(d, ranks_values
         if kernels.load_library() is not None:
             patch.setattr(type(RULE), "run", None)  # no problem may run alone
         if not ranks_values:
-            patch.delattr(model_clamping, "_sum_stack")
+            patch.delattr(ModelStack, "sum_clamped")
         stack = run_problems(RULE, models, weights=weights, round_start=starts)
     assert not stack.errors
     monkeypatch.setattr(kernels, "load_library", lambda: None)

@@ -143,8 +143,8 @@ def test_the_source_archive_installs_without_a_compiler(
     for name in ("Makefile", "constraints.txt", "README.md", "LICENSE", "docs/conf.py", "tests/docs/test_readme.py"):
         assert (folder / name).exists(), name
     assert [*folder.rglob("*.so"), *folder.glob("docs/_build")] == []
-    sources = [{file.name for file in root.glob("byzflow/engine/*.[ch]")} for root in (ROOT, folder)]
-    assert sources[0] == sources[1]
+    sources = [{file.name for file in root.glob(f"{hatch_build.FOLDER}/*.[ch]")} for root in (ROOT, folder)]
+    assert sources[0] == sources[1] != set()
 
     with monkeypatch.context() as bare:
         bare.setenv("PATH", str(tmp_path))

@@ -13,16 +13,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.common.arrays.flat_arrays import check_storage
-from byzflow.engine.device_tiles import read_spans
 from byzflow.engine.host_copies import HostCopy, copy_rows_to_host, needs_host_copy
-from byzflow.engine.passes.with_torch.tiling import choose_tile_width
-from byzflow.gram import Floats, Indices
+from byzflow.engine.passes.with_torch.tiling import choose_tile_width, read_spans
 from byzflow.layout import Layout, Span, send_to_device
-from byzflow.rows import MAX_MAGNITUDE, AnyRows, Rows
+from byzflow.rows import MAX_MAGNITUDE, AnyRows, Lines, Rows
 
+Indices = NDArray[np.intp]
 SKETCH = "sketch"  # its key in `Gram.notes`
 BUCKETS = 512
 SIGN_PERIOD = 65521  # a prime, so that the rows of a matrix get different signs
@@ -122,7 +122,7 @@ class Sketch:
                 sums.insert(0, _sum_in_place(rows, self._plan.long_segments))
         self._sums = HostCopy(torch.cat(sums, 1)) if sums else None
 
-    def read(self) -> Floats:
+    def read(self) -> Lines:
         """Return the sketch of this shard, (n, buckets). A sum that is NaN or has overflowed counts as 0."""
         width = self._plan.width
         if self._sums is None:

@@ -1,0 +1,1 @@
+"""The running of a chain: on one problem, or on a stack of them."""

@@ -22,7 +22,7 @@ from torch import Tensor
 from byzflow.common.arrays.flat_arrays import read_plain_rows
 from byzflow.engine.array_passes import ArrayPasses
 from byzflow.engine.clamping import measure_rows, sum_clamped_rows
-from byzflow.engine.declared_state import close_state, open_state
+from byzflow.engine.declared_state import close_state, open_state, replace_state_extras
 from byzflow.engine.extras import check_stage_extras, convert_state_to_per_row, expand_state, select_extras
 from byzflow.engine.host_copies import copy_rows_to_host, move_tensors, needs_host_copy
 from byzflow.engine.passes.interface import (
@@ -33,17 +33,17 @@ from byzflow.engine.passes.interface import (
     reduce_columns,
 )
 from byzflow.engine.passes.sketch import SKETCH, Sketch, sum_with_sketch
+from byzflow.engine.passes.with_torch.tiling import Columns
 from byzflow.engine.result import Aggregation, FrozenArrays, renumber_frozen
-from byzflow.engine.rows_stage import run_rows_operator
+from byzflow.engine.run.plan import estimate_plan as estimate_plan
 from byzflow.engine.run.row_audit import compute_row_weights
-from byzflow.engine.screening import ScreenedMixing, screen_updates
+from byzflow.engine.screening import ScreenedMixing, screen_chain_output, screen_updates
 from byzflow.engine.walk import OPENED_STATE, RowsChainMixer, compute_stage_weights, has_state, needs_norms_at_most
 from byzflow.errors import ByzflowError, ContractError, ExtraError, NeedsWholeRows, NonFiniteRows
 from byzflow.gram import Floats, Gram
 from byzflow.layout import CPU, Flat, call_on_rows, create_on_cpu
 from byzflow.operators import (
     Attack,
-    Chain,
     ClampedMixing,
     CoordinateWise,
     Mixing,
@@ -55,10 +55,9 @@ from byzflow.operators import (
     get_keyword_names,
     reads_sketch,
 )
+from byzflow.operators import Chain as Chain
 from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Ranked, Rows
-
-Columns = Callable[[Tensor], Tensor]
 
 
 class _StageInput(NamedTuple):
@@ -310,7 +309,7 @@ def _run_with_gram(
     if isinstance(last, RowsOperator):
         names = {*last.vectors, *last.memories & get_keyword_names(type(last), "produce")}
         vectors = {name: vector for name, vector in call.vectors.items() if name in names}
-        answers, influence, state, frozen, clipped = run_rows_operator(
+        answers, influence, state, frozen, clipped = _run_rows_operator(
             last, mixer, call.get_extras(last) | vectors, audit
         )
     elif isinstance(last, CoordinateWise):
@@ -341,6 +340,39 @@ def _run_with_gram(
         influence = compute_row_weights(mixer.parts, mixer.mixing, columns, rule)
     distances = _compute_result_distances(last, inputs[0].gram, mixer.mixing)
     return _build_aggregation(call, rows, value, influence, state, extras, distances, frozen, tuple(dropped), clipped)
+
+
+def _run_rows_operator(
+    operator: RowsOperator, mixer: RowsChainMixer, extras: Mapping[str, Any], audit: bool | None
+) -> tuple[list[Flat], Floats | None, dict[str, Any], FrozenArrays, Any]:
+    """Return the operator's output rows, flat, and the weight of each input row of the chain in them.
+
+    The weights are None without an audit, or if the operator reports none. Then follow the declared state, the
+    frozen arrays, and the clipped sum.
+    """
+    frozen: FrozenArrays = ()
+    clipped = None
+    if isinstance(operator, ScreenedMixing):
+        result, state, frozen, clipped = screen_chain_output(
+            operator, mixer.rows, mixer.parts[0].n, extras, bool(audit)
+        )
+        answers = [result.answer]
+        weights = result.weights
+    else:
+        method: Callable[..., Any] = operator.explained if audit else operator.produce
+        n = mixer.rows.n
+        arguments = replace_state_extras(operator, extras, n)
+        output = call_on_rows(mixer.rows.layout.device, method, mixer.rows, **arguments)
+        state = convert_state_to_per_row(operator, close_state(operator, arguments, n), n, mixer.parts[0].n)
+        answers, weights = output if audit else (output, None)
+    sizes = [leaf.numel for leaf in mixer.rows.layout.leaves]
+    if not isinstance(answers, list) or any(list(map(torch.numel, row)) != sizes for row in answers):
+        expected = f"a list of rows, each a list of flat tensors with {' and '.join(map(str, sizes))} numbers"
+        raise ContractError(f"{operator.name}: produce(rows) must return {expected}")
+    if weights is None:
+        return answers, None, state, frozen, clipped
+    shares = weights.numpy()[None]
+    return answers, shares if mixer.mixing is None else shares @ mixer.mixing, state, frozen, clipped
 
 
 def _add_sketches(stage: Mixing, gram: Gram, rows: AnyRows, sketches: Tensor | None) -> None:

@@ -7,6 +7,7 @@ from functools import cache
 import torch
 
 from byzflow.engine.passes.interface import compute_inner_products, materialize_rows, reduce_columns
+from byzflow.engine.result import Pass, Plan
 from byzflow.engine.screening import ScreenedMixing
 from byzflow.layout import create_on_cpu
 from byzflow.operators import ClampedMixing, CoordinateWise, Mixing, Operator, PreAggregator
@@ -14,43 +15,6 @@ from byzflow.ranks import RankMean, build_sorting_network
 from byzflow.rows import Mixed, Rows
 
 TIMED_COORDINATES = 1 << 14
-
-
-@dataclass(frozen=True)
-class Pass:
-    """One pass over the rows."""
-
-    what: str
-    bytes: int
-    """Read and written."""
-    operations: int
-    """Multiplications and additions, or comparisons."""
-    milliseconds: float
-    """Expected on this machine, with torch's current number of threads."""
-
-
-@dataclass(frozen=True)
-class Plan:
-    """The passes of an operator over n rows of d coordinates. The n x n work between them does not depend on d."""
-
-    operator: str
-    n: int
-    d: int
-    passes: tuple[Pass, ...]
-
-    @property
-    def milliseconds(self) -> float:
-        """The expected time of all passes."""
-        return sum(step.milliseconds for step in self.passes)
-
-    def __str__(self) -> str:
-        """Return a table with the GB, Gop and ms of each pass."""
-        head = f"{self.operator}: n = {self.n}, d = {self.d:,}; about {self.milliseconds:.1f} ms"
-        lines = [
-            f"  {step.what:<34} {step.bytes / 1e9:8.3f} GB {step.operations / 1e9:9.3f} Gop {step.milliseconds:8.1f} ms"
-            for step in self.passes
-        ]
-        return "\n".join([head, *lines])
 
 
 @dataclass(frozen=True)

@@ -8,10 +8,10 @@ import torch
 from torch import Tensor
 
 from byzflow.common.arrays.numerics import is_finite
-from byzflow.engine.host_copies import copy_rows_to_host, needs_host_copy
-from byzflow.engine.passes.with_torch.tiling import apply_columns, choose_tile_width
+from byzflow.engine.passes.interface import compute_squared_distances
+from byzflow.engine.passes.with_torch.tiling import apply_columns
 from byzflow.gram import Floats
-from byzflow.layout import CPU, Span, create_on_cpu, send_to_device
+from byzflow.layout import Span, create_on_cpu, send_to_device
 from byzflow.ranks import RankMean, Values
 from byzflow.rows import AnyRows, clamp_to_float64, combine_tile
 
@@ -81,16 +81,5 @@ def measure_distances(rows: AnyRows, value: AnyRows) -> Tensor:
 
     The differences are computed first. So a large vector that all rows have in common costs no precision.
     """
-    if needs_host_copy(rows.layout.device):
-        rows, value = copy_rows_to_host(rows), copy_rows_to_host(value)
-    if rows.layout.device != CPU:
-        from byzflow.engine.passes.with_torch.passes import compute_squared_distances
-
-        squares = compute_squared_distances(rows, value)
-    else:
-        squares = torch.zeros(rows.n, dtype=torch.float64)
-        for span in rows.layout.spans(choose_tile_width(rows)):
-            difference = clamp_to_float64(rows.tile(span)).sub_(clamp_to_float64(value.tile(span)))
-            squares += difference.square_().sum(1)
-    (squares,) = rows.layout.everywhere(squares)
+    (squares,) = rows.layout.everywhere(compute_squared_distances(rows, value))
     return squares.sqrt()

@@ -21,15 +21,15 @@ from byzflow.engine.declared_state import STATE, get_declared_state
 from byzflow.engine.extras import get_per_row_extras
 from byzflow.engine.host_copies import move_tensors, needs_host_copy
 from byzflow.engine.model_clamping import mix_clamped_stack
-from byzflow.engine.passes.interface import compute_columns
+from byzflow.engine.passes.interface import choose_stack_passes, compute_columns
 from byzflow.engine.passes.with_c import kernels
-from byzflow.engine.passes.with_c.row_table import KINDS, make_vector_table, pack_addresses
-from byzflow.engine.passes.with_torch.tiling import find_nonfinite_rows
+from byzflow.engine.passes.with_c.stacks import CStackPasses
+from byzflow.engine.passes.with_torch.stacks import StackPasses
 from byzflow.engine.screening import ScreenedMixing, screen_model_stack
 from byzflow.engine.walk import ChainMixer, compute_stage_weights, has_state, needs_norms_at_most
 from byzflow.errors import ByzflowError, RowsError, SpecError
 from byzflow.gram import Floats, Gram
-from byzflow.layout import CPU, create_on_cpu, send_to_device
+from byzflow.layout import CPU, create_on_cpu
 from byzflow.operators import (
     ROUND_START,
     Attack,
@@ -41,12 +41,9 @@ from byzflow.operators import (
     RowsOperator,
     get_own_index,
 )
-from byzflow.rows import Mixed, Rows, clamp_to_float64
+from byzflow.rows import Mixed, Rows
 
-MAX_GATHERED_ELEMENTS = 1 << 20
 MAX_STACKED_ROWS = 64  # more rows are enough work for one call, and some rules have a faster way for them
-# From here on, a call for each problem costs less than a copy of its rows.
-MIN_SEPARATE_COORDINATES = 512
 MAX_INNER_PRODUCTS = 1 << 23  # inner products at a time, 64 MB: a complete graph of 1000 nodes has a billion
 
 
@@ -71,12 +68,11 @@ class Vectors(list[Tensor]):
     @create_on_cpu
     def nonfinite(self) -> Tensor:
         """Which vectors hold NaN or Inf, (m,) bool."""
-        if (library := _get_cpu_kernels(self)) is not None:
-            return kernels.find_nonfinite_rows(library, self, self.addresses)
-        step = _count_per_gather(len(self[0]))
-        return torch.cat(
-            [find_nonfinite_rows(torch.stack([*self[i : i + step]])) for i in range(0, len(self), step)]
-        ).cpu()
+        return self.passes.find_nonfinite()
+
+    @property
+    def passes(self) -> StackPasses:
+        return choose_stack_passes(self, self.addresses)
 
     @cached_property
     def addresses(self) -> Tensor:
@@ -141,10 +137,11 @@ def run_stack(
         except Exception:  # perhaps of one problem only: each gets its own error below
             separate += group.tolist()
     answers = StackResult(values)
+    passes = rows.passes
     for k in separate:
         arguments = {name: value[k] for name, value in extras.items()}
         try:
-            run = operator.run(_gather_rows(rows, indices[k]), nonfinite="reject", audit=False, **arguments)
+            run = operator.run(passes.gather_rows(indices[k]), nonfinite="reject", audit=False, **arguments)
         except Exception as error:
             answers.errors[k] = error
             values[k] = torch.nan
@@ -165,9 +162,9 @@ def _run_clamped_stack(
         return None
     if not operator.starts_from_own or has_state(operator) or not extras.keys() <= {"weights", ROUND_START}:
         return None
-    library = _get_cpu_kernels(rows)
+    passes = rows.passes
     problems, n = indices.shape
-    if library is None or n > kernels.MAX_RANKED_ROWS or bool(rows.nonfinite[indices].any()):
+    if not isinstance(passes, CStackPasses) or n > kernels.MAX_RANKED_ROWS or bool(rows.nonfinite[indices].any()):
         return None
     own = get_own_index(operator)
     try:
@@ -176,13 +173,11 @@ def _run_clamped_stack(
         arguments = {}
         if "weights" in extras:
             arguments["weights"] = get_per_row_extras(operator)["weights"].to_tensor(extras["weights"], problems, n)
-        batch_size = max(1, MAX_INNER_PRODUCTS // (n + 2) ** 2)
         parts = []
-        for first in range(0, problems, batch_size):
-            cut = slice(first, first + batch_size)
+        for cut in _cut_batches(problems, n + 2):
             own_arguments: dict[str, Any] = {name: value[cut] for name, value in arguments.items()}
             weigh_rows = partial(operator.weights, **own_arguments)
-            parts.append(mix_clamped_stack(library, rows.addresses[indices[cut]], starts[cut], own, weigh_rows))
+            parts.append(mix_clamped_stack(passes.stack_models(indices[cut], starts[cut]), own, weigh_rows))
     except Exception:  # perhaps of one problem only: each gets its own error if it runs alone
         return None
     if len(parts) == 1:
@@ -210,28 +205,31 @@ def run_screened_stack(
     `sizes` are those of the arrays in a vector. `extras` has the starts, the weights, and each vector of the senders'
     state as one table, (problems, n, k). A shared vector is (problems, k).
     """
-    library = _get_cpu_kernels(rows)
+    passes = rows.passes
     problems, n = indices.shape
-    if library is None or not isinstance(operator, ScreenedMixing) or sum(sizes) != len(rows[0]):
+    if not isinstance(passes, CStackPasses) or not isinstance(operator, ScreenedMixing) or sum(sizes) != len(rows[0]):
         return None
-    batch_size = max(1, MAX_INNER_PRODUCTS // (n + 2) ** 2)
     names = list(get_declared_state(type(operator)))
     parts, states = [], []
     try:
         operator.check(n)
         starts = _stack_starts(rows, indices[:, get_own_index(operator)], extras[ROUND_START])
         weights = get_per_row_extras(operator)["weights"].to_tensor(extras["weights"], problems, n)
-        for first in range(0, problems, batch_size):
-            cut = slice(first, first + batch_size)
-            addresses = rows.addresses[indices[cut]]
+        for cut in _cut_batches(problems, n + 2):
+            stack = passes.stack_models(indices[cut], starts[cut])
             states.append(SimpleNamespace(**{name: extras[name][cut].copy() for name in names}))
             arguments = {"weights": weights[cut], STATE: states[-1]}
-            parts.append(screen_model_stack(library, operator, addresses, starts[cut], sizes, arguments))
+            parts.append(screen_model_stack(operator, stack, np.array(sizes, np.int64), arguments))
         tables = {name: np.concatenate([getattr(state, name) for state in states]) for name in names}
     except ByzflowError, RuntimeError, TypeError, KeyError, ValueError:  # alone, each problem gets its own error
         return None
     models, shares = zip(*parts, strict=True)
     return StackResult(torch.cat(models), torch.cat(shares)), tables
+
+
+def _cut_batches(problems: int, points: int) -> list[slice]:
+    size = max(1, MAX_INNER_PRODUCTS // points**2)
+    return [slice(first, first + size) for first in range(0, problems, size)]
 
 
 def _stack_starts(rows: Vectors, own_indices: Tensor, starts: Any) -> Tensor:
@@ -299,9 +297,8 @@ def _run_finite_stack(
 ) -> tuple[Tensor, Tensor | None]:
     """Return the values for finite rows, and the weights of the rows if the operator is a combination of them."""
     operator.check(indices.shape[1])
-    batch_size = max(1, MAX_INNER_PRODUCTS // (indices.shape[1] + 1) ** 2)
-    if len(indices) > batch_size:
-        cuts = [slice(start, start + batch_size) for start in range(0, len(indices), batch_size)]
+    cuts = _cut_batches(len(indices), indices.shape[1] + 1)
+    if len(cuts) > 1:
         batches = [(indices[cut], {name: value[cut] for name, value in extras.items()}) for cut in cuts]
         parts = [_run_finite_stack(operator, rows, *batch) for batch in batches]
         shares = [part for _, part in parts if part is not None]
@@ -313,7 +310,7 @@ def _run_finite_stack(
         values, mixing = _rank_stack(last, rows, indices, mixing), None
     else:
         assert mixing is not None
-        values = _combine_stack(rows, indices, mixing)
+        values = rows.passes.combine_rows(indices, mixing)
     if isinstance(operator, Attack):
         return values.expand(-1, operator.f, -1), None
     return values.squeeze(1), None if mixing is None else mixing.squeeze(1)
@@ -337,94 +334,33 @@ def _compute_stack_weights(
 def _compute_stack_gram(operator: Operator, rows: Vectors, indices: Tensor) -> Gram:
     """Return only the measurements that the first stages need: none, squared lengths, or all inner products."""
     first, (problems, n) = operator.parts[0], indices.shape
-    inner = torch.from_numpy(np.zeros((problems, n + 1, n + 1)))  # torch would start threads, which then spin
     if not isinstance(first, Mixing) or (first is operator and first.measures == "nothing"):
-        return Gram(inner.fill_(torch.nan), n, norms_only=True)  # so that no rule can mistake it for a measurement
+        unknown = np.full((problems, n + 1, n + 1), np.nan)  # so that no rule can mistake it for a measurement
+        return Gram(torch.from_numpy(unknown), n, norms_only=True)
     from_own = first is operator and first.measures == "own"
-    library = _get_cpu_kernels(rows)
-    if from_own or needs_norms_at_most(operator):
-        own = get_own_index(first) if from_own else -1
-        if library is not None:
-            squares = inner.new_empty(problems, n)
-            kernels.run_on_problems(library.squares, rows, rows.addresses[indices], own, out=squares)
-        else:
-            lengths = (tile if own < 0 else tile - tile[:, own : own + 1] for tile in _iter_tiles(rows, indices))
-            squares = torch.cat([tile.square().sum(-1) for tile in lengths]).cpu()
-        inner.diagonal(dim1=1, dim2=2)[:, :n] = squares
-        if from_own:
-            inner[:, n, n] = torch.nan  # the reference is not the origin
-        return Gram(inner, n, norms_only=True)
-    if library is not None:
-        return Gram(kernels.run_on_problems(library.grams, rows, rows.addresses[indices], out=inner), n)
-    blocks = []
-    for tile in _iter_tiles(rows, indices):
-        middle = torch.linalg.vector_norm(tile, dim=2).argsort(1)[:, (n - 1) // 2]
-        points = torch.cat([tile, torch.zeros_like(tile[:, :1])], 1) - tile.take_along_dim(middle[:, None, None], 1)
-        blocks.append(points @ points.mT)
-    return Gram(torch.cat(blocks).cpu(), n)
-
-
-def _get_cpu_kernels(rows: Sequence[Tensor]) -> kernels.Library | None:
-    is_supported = rows[0].device.type == "cpu" and rows[0].dtype in KINDS
-    return kernels.load_library() if is_supported else None
-
-
-def _count_per_gather(coordinates: int) -> int:
-    """Return how many vectors of this length are gathered at once."""
-    return max(1, MAX_GATHERED_ELEMENTS // max(1, coordinates))
-
-
-def _gather_rows(rows: Sequence[Tensor], indices: Tensor) -> Tensor:
-    """Return the rows of one problem, (n, d), or of several, (problems, n, d)."""
-    return torch.stack([rows[i] for i in indices.flatten().tolist()]).view(*indices.shape, -1)
-
-
-def _iter_tiles(rows: Sequence[Tensor], indices: Tensor) -> Iterator[Tensor]:
-    """Yield the rows of a few problems at a time, (problems, n, d) float64."""
-    for batch in torch.split(indices, _count_per_gather(indices.shape[1] * len(rows[0]))):
-        yield clamp_to_float64(_gather_rows(rows, batch))
-
-
-def _combine_stack(rows: Vectors, indices: Tensor, weights: Tensor) -> Tensor:
-    """Return the combinations of the rows, (problems, m, d), for weights (problems, m, n)."""
-    library, template = _get_cpu_kernels(rows), rows[0]
-    if library is None:
-        parts = torch.split(
-            send_to_device(weights, template.device), _count_per_gather(indices.shape[1] * len(template))
-        )
-        return torch.cat(
-            [(part @ tile).to(template.dtype) for part, tile in zip(parts, _iter_tiles(rows, indices), strict=True)]
-        )
-    out = template.new_empty(len(indices), weights.shape[1], len(template))
-    return kernels.run_on_problems(
-        library.combines, rows, rows.addresses[indices], weights.contiguous(), weights.shape[1], out=out
-    )
+    if not from_own and not needs_norms_at_most(operator):
+        return Gram(rows.passes.compute_inner_products(indices), n)
+    inner = torch.from_numpy(np.zeros((problems, n + 1, n + 1)))  # torch would start threads, which then spin
+    squares = rows.passes.compute_squared_norms(indices, get_own_index(first) if from_own else -1)
+    inner.diagonal(dim1=1, dim2=2)[:, :n] = squares
+    if from_own:
+        inner[:, n, n] = torch.nan  # the reference is not the origin
+    return Gram(inner, n, norms_only=True)
 
 
 def _rank_stack(operator: CoordinateWise, rows: Vectors, indices: Tensor, mixing: Tensor | None) -> Tensor:
     """Return the results of a coordinate-wise operator, (problems, 1, d). Short problems run side by side."""
-    library, rule = _get_cpu_kernels(rows), operator.rule(indices.shape[1] if mixing is None else mixing.shape[1])
-    if (
-        library is not None
-        and rule is not None
-        and len(rows[0]) >= MIN_SEPARATE_COORDINATES
-        and indices.shape[1] <= kernels.MAX_RANKED_ROWS
-    ):
-        out = rows[0].new_empty(len(indices), 1, len(rows[0]))
-        weights = None if mixing is None else mixing.numpy()
-        for k, problem in enumerate(indices.tolist()):
-            table, target = make_vector_table([rows[i] for i in problem]), pack_addresses([out[k].data_ptr()])
-            kernels.rank_columns(library, table, None if weights is None else weights[k], rule, target, table.kinds[0])
+    rule = operator.rule(indices.shape[1] if mixing is None else mixing.shape[1])
+    if rule is not None and (out := rows.passes.rank_separately(indices, mixing, rule)) is not None:
         return out
     dtype = rows[0].dtype
     if mixing is not None and dtype.itemsize == 2:  # a single call does not round its mixed rows to 16 bits either
         rows = Vectors(row.float() for row in rows)
-    answers, step = [], _count_per_gather(indices.shape[1] * len(rows[0]))
+    passes = rows.passes
+    answers, step = [], passes.count_per_gather(indices.shape[1])
     for start in range(0, len(indices), step):
         batch = indices[start : start + step]
-        tile = (
-            _gather_rows(rows, batch) if mixing is None else _combine_stack(rows, batch, mixing[start : start + step])
-        )
+        tile = passes.gather_rows(batch) if mixing is None else passes.combine_rows(batch, mixing[start : start + step])
         side_by_side = Rows.of(tile.transpose(0, 1).flatten(1))
         ((answer,),), _ = compute_columns(side_by_side, operator.columns, rule=operator.rule(side_by_side.n))
         answers.append(answer.view(len(batch), 1, -1))

@@ -1,0 +1,1 @@
+"""The passes with compiled kernels, which read rows on the CPU in place."""

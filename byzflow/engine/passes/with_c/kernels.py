@@ -8,15 +8,14 @@ or BYZFLOW_KERNELS=torch, the passes run on torch operations instead.
 import ctypes
 import os
 import platform
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import cache, lru_cache, reduce
+from functools import cache, lru_cache
 from pathlib import Path
-from struct import pack
 from threading import Lock
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -25,12 +24,12 @@ from torch import Tensor
 
 from byzflow.common import torch_internals
 from byzflow.common.system import count_processors
-from byzflow.engine.passes.with_c.row_table import KINDS, RowTable, get_kernel_dtype
+from byzflow.engine.passes.with_c.row_table import RowTable
 from byzflow.errors import ByzflowError
 from byzflow.ranks import RankMean, build_sorting_network
 
 KERNELS_ENV_VAR = "BYZFLOW_KERNELS"
-FOLDER = Path(__file__).parents[2]
+FOLDER = Path(__file__).parent
 X86_FAMILIES = ("avx512", "avx2", "sse2")
 TILE_WIDTH = 64  # coordinates of a tile of most passes
 GRAM_TILE_WIDTH = 256  # coordinates of a tile of the Gram, which have one reference
@@ -48,29 +47,47 @@ From 5 on, Triton has another kernel for the Gram matrix of a few rows.
 From 6 on, a GPU clips and sums several arrays in one tile. It keeps no earlier order for that.
 From 6 on, the large sites may also decide alone how the norms grow with the declared sizes."""
 MIN_SPARSE_PRODUCTS = 1 << 22  # products of a mixing below which a search for equal weights does not pay
+Kernel = dict[torch.dtype, Callable[..., int]]
+Arrays = list[NDArray[Any]]
+_point_to = (ctypes.c_char * 0).from_buffer  # it keeps the array alive, and is faster than `array.ctypes`
 
 
-class Library(NamedTuple):
-    """The passes of one family of processors, each for float32 and float64."""
+class Library:
+    """The kernels of one family of processors. Those that read rows exist for float32 and for float64."""
 
-    family: str
-    ranked: dict[torch.dtype, Callable[..., int]]
-    gram: dict[torch.dtype, Callable[..., int]]
-    norms: dict[torch.dtype, Callable[..., int]]
-    combine: dict[torch.dtype, Callable[..., int]]
-    grams: dict[torch.dtype, Callable[..., int]]
-    squares: dict[torch.dtype, Callable[..., int]]
-    combines: dict[torch.dtype, Callable[..., int]]
-    components: Callable[..., int]
-    filters: Callable[..., int]
-    weiszfeld: Callable[..., int]
-    measure: dict[torch.dtype, Callable[..., int]]
-    clamp: dict[torch.dtype, Callable[..., int]]
-    array_norms: dict[torch.dtype, Callable[..., int]]
-    pick: dict[torch.dtype, Callable[..., int]]
-    clipped_sum: dict[torch.dtype, Callable[..., int]]
-    candidate: dict[torch.dtype, Callable[..., int]]
-    add_terms: dict[torch.dtype, Callable[..., int]]
+    def __init__(self, family: str) -> None:
+        dll = ctypes.CDLL(str(FOLDER / f"_kernels_{family}.so"))
+        p, i, z, double = ctypes.c_void_p, ctypes.c_int, ctypes.c_ssize_t, ctypes.c_double
+
+        def bind(name: str, *arguments: Any, result: Any = i) -> Callable[..., int]:
+            function = dll[f"byzflow_{name}"]
+            function.argtypes = arguments
+            function.restype = result
+            return function
+
+        def bind_both(name: str, *arguments: Any, result: Any = i) -> Kernel:
+            suffixes = {torch.float32: "f32", torch.float64: "f64"}
+            return {dtype: bind(f"{name}_{suffix}", *arguments, result=result) for dtype, suffix in suffixes.items()}
+
+        table = (p, p, p, i, z, z)  # addresses, lengths, kinds, n, start, stop
+        self.family = family
+        self.ranked = bind_both("pass", *table, p, p, i, p, p, i, p)
+        self.gram = bind_both("gram", *table, i, p, p)
+        self.norms = bind_both("norms", *table, p, p, result=None)
+        self.combine = bind_both("combine", *table, p, p, i, p, i)
+        self.grams = bind_both("grams", p, p, z, i, z, p)
+        self.squares = bind_both("squares", p, p, z, i, z, i, p)
+        self.combines = bind_both("combines", p, p, z, i, z, p, i, p)
+        self.measure = bind_both("measure", *table, i, p, p, p)
+        self.clamp = bind_both("clamp", *table, i, p, p, p, i, p)
+        self.array_norms = bind_both("array_norms", *table, i, p)
+        self.pick = bind_both("pick", p, p, i, i, p, p, z, p)
+        self.clipped_sum = bind_both("clipped_sum", *table, i, p, p, i, p)
+        self.candidate = bind_both("candidate", *table, i, p, double, p, p, p, i)
+        self.add_terms = bind_both("add_terms", *table, i, p, p)
+        self.components = bind("components", p, z, z, z, p, p, double, p)
+        self.filters = bind("filters", p, z, z, z, double, double, double, p)
+        self.weiszfeld = bind("weiszfeld", p, z, i, i, p, p, i, p, p, result=None)
 
 
 class _Program(ctypes.Structure):
@@ -82,6 +99,17 @@ class _Program(ctypes.Structure):
         ("comparators", ctypes.c_int32),
         ("network", ctypes.c_void_p),
         ("factor", ctypes.c_double),
+    )
+
+
+class Clamping(ctypes.Structure):
+    """A `ClampedSum` as the kernel takes it."""
+
+    _fields_ = (
+        ("scales", ctypes.c_void_p),
+        ("weights", ctypes.c_void_p),
+        ("margin", ctypes.c_double),
+        ("slack", ctypes.c_double),
     )
 
 
@@ -105,51 +133,13 @@ def load_library() -> Library | None:
     problem = ""
     for family in supported if choice in ("auto", "c") else (choice,):
         try:
-            return _load_kernel_library(family)
+            return Library(family)
         except (OSError, AttributeError) as error:  # it is missing, or older than this file
             problem = problem or str(error)
     if choice == "auto":
         return None
     raise ByzflowError(
         f"{KERNELS_ENV_VAR}={choice}, but the kernels do not load: {problem}; install byzflow with a compiler"
-    )
-
-
-def _load_kernel_library(family: str) -> Library:
-    dll = ctypes.CDLL(str(FOLDER / f"_kernels_{family}.so"))
-    p, i, z = ctypes.c_void_p, ctypes.c_int, ctypes.c_ssize_t
-
-    def bind_kernel(name: str, *arguments: Any) -> dict[torch.dtype, Callable[..., int]]:
-        by_dtype = {torch.float32: dll[f"byzflow_{name}_f32"], torch.float64: dll[f"byzflow_{name}_f64"]}
-        for kernel in by_dtype.values():
-            kernel.argtypes = arguments
-        return dict(by_dtype)
-
-    components, weiszfeld = dll["byzflow_components"], dll["byzflow_weiszfeld"]
-    components.argtypes = (p, z, z, z, p, p, ctypes.c_double, p)
-    filters = dll["byzflow_filters"]
-    filters.argtypes = (p, z, z, z, ctypes.c_double, ctypes.c_double, ctypes.c_double, p)
-    weiszfeld.argtypes = (p, z, i, i, p, p, i, p, p)
-    table = (p, p, p, i, z, z)  # addresses, lengths, kinds, n, start, stop
-    return Library(
-        family,
-        bind_kernel("pass", *table, p, p, i, p, p, i, p),
-        bind_kernel("gram", *table, i, p, p),
-        bind_kernel("norms", *table, p, p),
-        bind_kernel("combine", *table, p, p, i, p, i),
-        bind_kernel("grams", p, p, z, i, z, p),
-        bind_kernel("squares", p, p, z, i, z, i, p),
-        bind_kernel("combines", p, p, z, i, z, p, i, p),
-        components,
-        filters,
-        weiszfeld,
-        bind_kernel("measure", *table, i, p, p, p),
-        bind_kernel("clamp", *table, i, p, p, p, i, p),
-        bind_kernel("array_norms", *table, i, p),
-        bind_kernel("pick", p, p, i, i, p, p, z, p),
-        bind_kernel("clipped_sum", *table, i, p, p, i, p),
-        bind_kernel("candidate", *table, i, p, ctypes.c_double, p, p, p, i),
-        bind_kernel("add_terms", *table, i, p, p),
     )
 
 
@@ -166,16 +156,6 @@ def describe_kernels() -> str:
     if load_library() is None:
         return "torch: no compiled kernels, install byzflow where there is a C compiler"
     return f"C, {get_kernel_family()}"
-
-
-def _make_zeros(shape: int | tuple[int, int], dtype: type[np.generic]) -> Tensor:
-    """Return a small tensor of zeros, faster than `torch.zeros` does."""
-    return torch.from_numpy(np.zeros(shape, dtype))
-
-
-def _as_c_doubles(array: NDArray[np.float64]) -> ctypes.c_double:
-    """Return the first number of an array, and with it the array's memory; faster than `array.ctypes`."""
-    return ctypes.c_double.from_buffer(np.ascontiguousarray(array, dtype=np.float64).data)
 
 
 _order = ContextVar("_order", default=SUM_ORDER)
@@ -246,6 +226,39 @@ def check_status(code: int) -> int:
     return code
 
 
+def bind_table(
+    kernel: Kernel, rows: RowTable, *arguments: object, outputs: Sequence[tuple[Any, type]] = ()
+) -> Callable[[int, int], Arrays]:
+    """Return the work for `run_in_parts`. Each part returns its last arguments, whose shape and dtype are `outputs`."""
+    function, source = kernel[rows.dtype], (rows.addresses, rows.lengths, rows.kinds, len(rows.kinds))
+
+    def run_part(start: int, stop: int) -> Arrays:
+        results: Arrays = [np.zeros(shape, dtype) for shape, dtype in outputs]
+        check_status(function(*source, start, stop, *arguments, *map(_point_to, results)) or 0)
+        return results
+
+    return run_part
+
+
+def sum_partial_results(parts: Iterable[Arrays]) -> Arrays:
+    """Return the sums of the parts' arrays, in their order; [] without parts. The sum of bools is their "or"."""
+    totals: Arrays = []
+    for part in parts:
+        if not totals:
+            totals = part
+            continue
+        with np.errstate(invalid="ignore"):  # the caller refuses a vector with Inf
+            for total, array in zip(totals, part, strict=True):
+                total += array
+    return totals
+
+
+def _encode_weights(weights: NDArray[np.float64], d: int) -> tuple[object, object]:
+    """Return weights (m, n) as the two arguments of a kernel: dense, and sparse if that pays."""
+    entries = _encode_sparse_weights(weights, d)
+    return _point_to(np.ascontiguousarray(weights, np.float64)), None if entries is None else _point_to(entries)
+
+
 @lru_cache(maxsize=256)
 def compile_rule(rule: RankMean, m: int, keep_sorted: bool) -> tuple[_Program, object]:
     """Return a rule for m rows as the kernel takes it, and the array that it points to. A mean needs no order."""
@@ -263,41 +276,18 @@ def rank_columns(
     out: bytes,
     out_kind: int,
     is_shifted: bool = False,
-) -> Tensor:
+) -> NDArray[np.bool_]:
     """Run a rule on the columns of the rows, and write the result to the addresses `out`, one for each span.
 
     With `weights`, (m, n), the columns are those of the m combinations of the rows. With `is_shifted`, they are those
     of the other rows minus the last one. Returns which of these rows hold NaN or Inf; no combination is checked.
     """
-    n, function = len(rows.kinds), lib.ranked[rows.dtype]
+    n = len(rows.kinds)
     m = n - is_shifted if weights is None else len(weights)
-    lines = None if weights is None else _as_c_doubles(weights)
-    mixing = None if lines is None else ctypes.byref(lines)
+    mixing = (None, None) if weights is None else _encode_weights(weights, rows.d)
     program, _ = compile_rule(rule, m, _order.get() == 1)
-    shares = None if weights is None else _encode_sparse_weights(weights, rows.d)
-    work = (mixing, None if shares is None else shares.ctypes.data, m, ctypes.byref(program), out, out_kind)
-
-    def run_part(start: int, stop: int) -> Tensor:
-        bad = _make_zeros(m, np.bool_)
-        check_status(function(rows.addresses, rows.lengths, rows.kinds, n, start, stop, *work, bad.data_ptr()))
-        return bad
-
-    return reduce(Tensor.logical_or_, run_in_parts(run_part, rows.d, TILE_WIDTH, n))
-
-
-def compute_gram(lib: Library, rows: RowTable, checked_rows: int) -> tuple[Tensor, Tensor]:
-    """Return the inner products of n rows and the origin, (n + 1, n + 1), and the non-finite checked rows."""
-    n, function = len(rows.kinds), lib.gram[rows.dtype]
-
-    def run_part(start: int, stop: int) -> tuple[Tensor, Tensor]:
-        inner, bad = torch.from_numpy(np.empty((n + 1, n + 1))), _make_zeros(checked_rows, np.bool_)
-        results = (checked_rows, inner.data_ptr(), bad.data_ptr())
-        check_status(function(rows.addresses, rows.lengths, rows.kinds, n, start, stop, *results))
-        return inner, bad
-
-    total = sum_partial_results(run_gram_parts(run_part, rows))
-    assert total is not None
-    return total
+    work = bind_table(lib.ranked, rows, *mixing, m, ctypes.byref(program), out, out_kind, outputs=[(m, bool)])
+    return sum_partial_results(run_in_parts(work, rows.d, TILE_WIDTH, n))[0]
 
 
 def run_gram_parts[R](work: Callable[[int, int], R], rows: RowTable) -> list[R]:
@@ -313,76 +303,12 @@ def combine_rows(lib: Library, rows: RowTable, weights: NDArray[np.float64], out
     makes all results NaN.
     """
     (m, n), function = weights.shape, lib.combine[rows.dtype]
-    lines, shares = _as_c_doubles(weights), _encode_sparse_weights(weights, rows.d)
-    work = (ctypes.byref(lines), None if shares is None else shares.ctypes.data, m, out, out_kind)
+    work = (*_encode_weights(weights, rows.d), m, out, out_kind)
 
     def run_part(start: int, stop: int) -> bool:
         return not check_status(function(rows.addresses, rows.lengths, rows.kinds, n, start, stop, *work))
 
     return all(run_in_parts(run_part, rows.d, TILE_WIDTH, n + m))
-
-
-def compute_squared_norms(lib: Library, rows: RowTable) -> tuple[Tensor, Tensor]:
-    """Return the squared norms of the rows, (n,), and which of them hold NaN or Inf, (n,) bool."""
-    n, function = len(rows.kinds), lib.norms[rows.dtype]
-
-    def run_part(start: int, stop: int) -> tuple[Tensor, Tensor]:
-        squares, bad = _make_zeros(n, np.float64), _make_zeros(n, np.bool_)
-        function(rows.addresses, rows.lengths, rows.kinds, n, start, stop, squares.data_ptr(), bad.data_ptr())
-        return squares, bad
-
-    total = sum_partial_results(run_in_parts(run_part, rows.d, TILE_WIDTH, n, MAX_SUM_PARTS))
-    assert total is not None
-    return total
-
-
-def find_nonfinite_rows(lib: Library, rows: Sequence[Tensor], addresses: Tensor) -> Tensor:
-    """Return which of many flat contiguous rows hold NaN or Inf, (n,) bool. `addresses`, (n,), points to them."""
-    function, d = lib.norms[get_kernel_dtype(rows[0].dtype)], rows[0].numel()
-    squares, bad = torch.zeros(len(rows), dtype=torch.float64), torch.zeros(len(rows), dtype=torch.bool)
-    kinds = bytes([KINDS[rows[0].dtype]]) * len(rows)
-
-    def run_part(start: int, stop: int) -> None:
-        pointers = (tensor[start:].data_ptr() for tensor in (addresses, squares, bad))
-        function(next(pointers), pack("n", d), kinds, stop - start, 0, d, *pointers)
-
-    run_in_parts(run_part, len(rows), 1, d)
-    return bad
-
-
-def sum_partial_results(parts: Iterable[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor] | None:
-    """Return the sum of the first tensors, and which rows hold NaN or Inf in any part; None without parts."""
-    total = None
-    for sums, bad in parts:
-        if total is None:
-            total = sums, bad
-            continue
-        total[0].add_(sums)
-        total[1].logical_or_(bad)
-    return total
-
-
-def run_on_problems(
-    kernels: Mapping[torch.dtype, Callable[..., int]],
-    rows: Sequence[Tensor],
-    addresses: Tensor,
-    *arguments: Any,
-    out: Tensor,
-) -> Tensor:
-    """Run a kernel on many problems, with a share of them in each thread. Fill `out`, (problems, ...), and return it.
-
-    `addresses`, (problems, n), points to each problem's rows. These are finite, flat and contiguous, and of one dtype.
-    A tensor among the arguments has one entry for each problem.
-    """
-    d, n, kernel = rows[0].numel(), addresses.shape[1], kernels[get_kernel_dtype(rows[0].dtype)]
-    kinds = bytes([KINDS[rows[0].dtype]]) * n
-
-    def run_part(start: int, stop: int) -> None:
-        values = [value[start:].data_ptr() if isinstance(value, Tensor) else value for value in arguments]
-        check_status(kernel(addresses[start:].data_ptr(), kinds, stop - start, n, d, *values, out[start:].data_ptr()))
-
-    run_in_parts(run_part, len(addresses), 1, n * d)
-    return out
 
 
 _pool: tuple[int, ThreadPoolExecutor] | None = None

@@ -1,0 +1,1 @@
+"""The passes with operations of torch, on any device."""

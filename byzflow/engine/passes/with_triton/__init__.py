@@ -1,0 +1,1 @@
+"""The passes with Triton's kernels, on a GPU."""

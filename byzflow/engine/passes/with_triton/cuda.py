@@ -18,8 +18,8 @@ from torch import Tensor
 from torch.torch_version import TorchVersion
 
 from byzflow.common.arrays.flat_arrays import check_storage
-from byzflow.engine.device_tiles import group_leaves
 from byzflow.engine.passes.with_c.kernels import KERNELS_ENV_VAR, get_sum_order
+from byzflow.engine.passes.with_torch.tiling import group_leaves
 from byzflow.errors import KernelFallback, format_error, warn_caller
 from byzflow.layout import CPU, create_on_cpu, send_to_device, supports_float64
 from byzflow.ranks import ClampedMean, RankMean

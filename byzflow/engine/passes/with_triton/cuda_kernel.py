@@ -1,4 +1,4 @@
-"""The Triton kernels of `byzflow.engine.passes.with_triton.cuda`. They read the rows where they are, in their own dtype.
+"""The Triton kernels of `cuda.py`. They read the rows where they are, in their own dtype.
 
 Each program works on a range of the coordinates, which are numbered through the leaves. The int64 `table` holds:
 
