@@ -84,7 +84,7 @@ class KernelsHook(BuildHookInterface[Any]):
             if old.stem.removeprefix("_kernels_") not in built:
                 old.unlink()  # it might not fit the source
         if not built:
-            self.app.display_warning(f"byzflow: it will run on torch operations, several times slower: {problems[0]}")
+            self.app.display_warning(f"byzflow: it will run on torch operations, which are much slower: {problems[0]}")
             return
         for family, problem in zip(families, problems, strict=True):
             if problem:

@@ -212,7 +212,7 @@ def _probe_kernels() -> str:
     from byzflow.engine.passes.with_c.kernels import KERNELS_ENV_VAR, describe_kernels, load_library
 
     if load_library() is None and os.environ.get(KERNELS_ENV_VAR) != "torch":
-        raise Absent("not compiled, so aggregation is several times slower: install gcc or clang, then byzflow again")
+        raise Absent("not compiled, so rules can take over 10 times as long: install gcc or clang, then byzflow again")
     return describe_kernels()
 
 
