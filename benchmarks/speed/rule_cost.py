@@ -61,7 +61,7 @@ def format_costs(costs: Sequence[Cost]) -> str:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.speed.rule_cost", description=__doc__)
-    parser.add_argument("rule", nargs="?", default="screened_mean")
+    parser.add_argument("rule", nargs="?", default="adaptive_mean")
     parser.add_argument("--repeats", type=int, choices=range(1, 101), default=5, metavar="N", help="calls of each kind")
     parser.add_argument("--json", action="store_true", help="print the figures as JSON")
     options = parser.parse_args(arguments)

@@ -373,6 +373,10 @@ def raise_key_error() -> None:
     raise KeyError("no")
 
 
+def test_a_small_ratio_is_not_printed_as_zero() -> None:
+    assert list(map(report._times, (0.004, 0.01, 3, 1234.5))) == ["<0.01x", "0.01x", "3.0x", "1,234x"]
+
+
 def test_slopes_are_exponents() -> None:
     assert slope([(n, 3e-6 * n**2) for n in (8, 32, 64, 128)], 32) == pytest.approx(2)
     assert slope([(8, 1.0), (32, 2.0)], 32) is None

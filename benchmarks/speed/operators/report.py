@@ -61,15 +61,12 @@ CAUSES = {
 
 
 def _times(ratio: float | None) -> str:
-    return (
-        NONE
-        if ratio is None
-        else f"{ratio:,.0f}x"
-        if ratio >= 20
-        else f"{ratio:.1f}x"
-        if ratio >= 3
-        else f"{ratio:.2f}x"
-    )
+    if ratio is None:
+        return NONE
+    if ratio < 0.01:
+        return "<0.01x"
+    decimals = 0 if ratio >= 20 else 1 if ratio >= 3 else 2
+    return f"{ratio:,.{decimals}f}x"
 
 
 def _cell(workload: Record, name: str, memory: bool = True) -> str:
