@@ -32,7 +32,7 @@ TASKS = draw_tasks("all", drawn.KNOWN_SEED)
 BACKDOOR_TASKS = draw_tasks("backdoors", drawn.KNOWN_SEED)
 WITH_F = ADVISED["server"]
 VETTED = drawn.UNRESTORED + drawn.SUFFIXES[WITHOUT_F]
-SUMMARIZED_GROUPS = ("server", "server, extremely non-IID")
+SUMMARIZED_GROUPS = ("server, extremely non-IID",)
 """The groups of tasks that the page shows. `byzflow benchmark` prints all."""
 HEADLINE_ROWS = {
     "mean with equal weights (unprotected)": "mean",
