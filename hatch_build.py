@@ -14,7 +14,7 @@ from typing import Any
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 from hatchling.metadata.plugin.interface import MetadataHookInterface
 
-FOLDER = "byzflow/engine"
+FOLDER = "byzflow/engine/passes/with_c"
 # No errno and no traps: both would forbid vector code. NaN and the order of sums are kept: no -ffast-math.
 FLAGS = ("-O3", "-std=gnu11", "-fPIC", "-shared", "-fno-math-errno", "-fno-trapping-math", "-ffp-contract=fast")
 X86 = {

@@ -26,6 +26,7 @@ import torch
 from torch import Tensor
 
 from byzflow.bounds import Bounds
+from byzflow.common.global_rngs import derive_seed
 from byzflow.engine.clamping import ClampedSum as ClampedSum
 from byzflow.engine.clamping import measure_rows, sum_clamped_rows, unmix_selected_rows
 from byzflow.engine.declared_state import Exclusion as Exclusion
@@ -504,7 +505,4 @@ def stack_results(template: Rows, results: Sequence[Any]) -> Any:
 
 def seeded(seed: int, name: str, round: int) -> torch.Generator:
     """Return a `torch.Generator` for an operator in a round. Its seed depends only on these three arguments."""
-    mixed = seed
-    for word in (*name.encode(), round):
-        mixed = (mixed * 6364136223846793005 + word + 1442695040888963407) % 2**63
-    return torch.Generator().manual_seed(mixed)
+    return torch.Generator().manual_seed(derive_seed(seed, name, round))

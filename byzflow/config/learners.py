@@ -13,7 +13,8 @@ import torch
 from torch import nn
 
 from byzflow.aggregation.declared_sizes import check_sizes
-from byzflow.common.randomness import derive_seed, seed_global_rngs
+from byzflow.common.global_rngs import derive_seed
+from byzflow.common.randomness import seed_global_rngs
 from byzflow.config.config import Config
 from byzflow.config.data import SERVER, VALIDATION, Pair, load_with_holdouts
 from byzflow.config.inputs import find_moments, make_augmentation, standardize_data

@@ -6,8 +6,9 @@ from statistics import median
 
 from torch import Tensor
 
+from byzflow.common.dotted_keys import flatten_keys
 from byzflow.common.metric_names import select_trimmed
-from byzflow.config.config import Config, choose_default_lr, flatten_keys
+from byzflow.config.config import Config, choose_default_lr
 from byzflow.config.resolved import Resolved
 from byzflow.errors import SpecError
 from byzflow.federation.federation import Federation, get_solver_state

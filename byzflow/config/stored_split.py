@@ -5,7 +5,6 @@ The settings alone do not show that: the names of files decide too.
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 from byzflow.config.config import Config, is_data_path, replace_keys
 from byzflow.config.data import has_data_files, may_have_people
@@ -81,22 +80,6 @@ def _keep_test_files(config: Config, stored: Mapping[str, str]) -> Config:
             f"data.test_files: the checkpoint has {str(had_test_files).lower()}: remove this key, or do not resume"
         )
     return config if had_test_files else replace_keys(config, "data", test_files=False)
-
-
-def resolve_split_settings(config: Config, table: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the table `data` for the id of a sweep's run, with `split` and `test_files` only if they matter."""
-    from byzflow.config.upgrade.people import holds_out_recognized_people
-
-    settings = dict(table)
-    if config.data.person is None:  # only stored runs lack it
-        settings.pop("split", None)
-        if holds_out_recognized_people(config):
-            settings["split"] = "person"
-    settings.pop("test_files", None)
-    uses_test_files = config.data.test_files is not False
-    if uses_test_files == finds_unpaired_test_files(config):  # in the other cases, the key changes nothing
-        settings["test_files"] = uses_test_files
-    return settings
 
 
 def is_folder(config: Config) -> bool:

@@ -6,9 +6,10 @@ from textwrap import fill
 from typing import TYPE_CHECKING, Any
 
 from byzflow.errors import ByzflowError
-from byzflow.experiments.report import Table, compute_value_range
+from byzflow.experiments.report import compute_value_range
 from byzflow.pages.style import has_unit, pick_colours
 from byzflow.pages.sweep_page import choose_line_style, format_axis_label, group_into_panels
+from byzflow.pages.tables import Table
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -11,8 +11,9 @@ from byzflow.config.node_keys.attack_names import list_attacker_ids
 from byzflow.experiments.identity import resolve_config
 from byzflow.experiments.latex_text import escape_latex
 from byzflow.experiments.plan import Plan
-from byzflow.experiments.report import Table, list_column_names, list_row_texts
+from byzflow.experiments.report import list_column_names, list_row_texts
 from byzflow.learning.partitions import PARTITIONS
+from byzflow.pages.tables import Table
 from byzflow.registry.plugins import installed
 
 PAPERS = Path(__file__).with_name("papers.bib")

@@ -6,7 +6,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.common.randomness import derive_global_rngs, derive_seed, make_generator, randomize_generator
+from byzflow.common.global_rngs import derive_seed
+from byzflow.common.randomness import derive_global_rngs, make_generator, randomize_generator
 from byzflow.errors import DataError
 
 

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +11,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.common.digits import load_digits
 from byzflow.common.randomness import seed_global_rngs
 from byzflow.common.type_hints import read_signature
 from byzflow.errors import DataError, SpecError, suggest_names
@@ -203,29 +203,7 @@ def load(name: str, root: str | Path = "./data", **options: Any) -> Split:
 
 def digits(*, seed: int = 0, test_share: float = 0.25) -> Split:
     """Return scikit-learn's handwritten digits, (64,) each in [0, 1], shuffled by `seed` and split."""
-    if not 0 < test_share < 1:
-        raise SpecError(f"test_share must be between 0 and 1, got {test_share!r}")
-    images, labels = _read_digits_file()
-    order = np.random.default_rng([seed, 0]).permutation(len(labels))
-    x = torch.from_numpy(images[order].astype(np.float32) / 16.0)
-    y = torch.from_numpy(labels[order].astype(np.int64))
-    held_out = round(len(y) * test_share)
-    return Split(x[held_out:], y[held_out:], x[:held_out], y[:held_out], 10)
-
-
-@cache
-def _read_digits_file() -> tuple[Any, Any]:
-    """Return images (1797, 64) from 0 to 16 and labels. The file is read as it is: to import scikit-learn takes 2 s."""
-    package = find_spec("sklearn")
-    if package is None or package.origin is None:
-        raise DataError("dataset digits needs scikit-learn: pip install scikit-learn")
-    file = Path(package.origin).parent / "datasets" / "data" / "digits.csv.gz"
-    if not file.exists():
-        from sklearn.datasets import load_digits
-
-        return load_digits(return_X_y=True)  # type: ignore[no-any-return]
-    table = np.loadtxt(file, delimiter=",")
-    return table[:, :-1], table[:, -1]
+    return Split(*load_digits(seed, test_share), 10)
 
 
 @create_on_cpu

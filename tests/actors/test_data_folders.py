@@ -5,7 +5,8 @@ import pytest
 from byzflow.actors import data_folders
 from byzflow.actors.peer_process import PeerLimits
 from byzflow.actors.tcp import ActorServer
-from byzflow.config.config import PATH_KEYS, Config, flatten_keys
+from byzflow.common.dotted_keys import flatten_keys
+from byzflow.config.config import PATH_KEYS, Config
 from byzflow.errors import ActorError, SpecError
 from byzflow.experiments.identity import extract_settings
 from byzflow.experiments.trainer import train_for_peer

@@ -16,9 +16,9 @@ import pytest
 from byzflow.errors import ActorError, LinkClosed, WireError
 from byzflow.transport import socket_link
 from byzflow.transport.handshake import PROTOCOL
-from byzflow.transport.hub import Hub, Unreachable, iter_backoff_delays
+from byzflow.transport.hub import Accounts, Hub, Unreachable, iter_backoff_delays
 from byzflow.transport.link import Frame
-from byzflow.transport.quota import Accounts, Budget
+from byzflow.transport.quota import Budget
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
 from tests.campaigns.frames import serialize_frame

@@ -14,6 +14,7 @@ from byzflow.errors import ActorError, LinkClosed, WireError
 from byzflow.transport import arena, handshake, hub, memory_link, quota, socket_link
 from byzflow.transport.buffers import MIN_POOLED_BYTES, BufferPool
 from byzflow.transport.handshake import PROTOCOL
+from byzflow.transport.hub import MAX_LOGGED_REASONS, Accounts
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame, MemoryLink
 from byzflow.transport.strangers import IncomingHandshake, PendingHandshakes
@@ -130,10 +131,10 @@ def test_a_budget_grants_all_of_it_in_the_order_of_the_requests():
 
 
 def test_refusals_fill_neither_the_log_nor_the_memory(caplog):
-    accounts = quota.Accounts(0, forget=True)
+    accounts = Accounts(0, forget=True)
     for number in range(1002):
         accounts.count(str(number), chr(256 + number))
-    assert len(caplog.records) == quota.MAX_LOGGED_REASONS
+    assert len(caplog.records) == MAX_LOGGED_REASONS
     assert (len(accounts.refused), len(accounts.refused["others"])) == (1001, 2)
     for number in [*range(21), 1]:
         accounts.count("0", str(number))
@@ -391,7 +392,7 @@ def test_only_a_connection_that_ends_within_a_frame_is_a_fault_and_returns_its_b
     [(500, 0, False, 100), (500, 2, False, 80), (7, 1, True, 2), (0, 50, False, -100)],
 )
 def test_a_peer_earns_a_point_for_each_frame_and_loses_ten_for_each_fault(frames, faults, is_slow, score):
-    accounts = quota.Accounts(0, forget=False)
+    accounts = Accounts(0, forget=False)
     link = SimpleNamespace(peer="peer", frames_in=frames, refused={"reason": faults}, slow=is_slow)
     accounts._register_link(link)
     assert accounts.score("peer") == min(frames, 100)

@@ -1,13 +1,15 @@
-"""Builds today's receiver from the pickled servers of 0.15 and earlier, which stored their private attributes.
+"""Reads the states of earlier servers, and their pickles, which up to 0.15 had their private attributes.
 
 0.14 and 0.15 packed the attributes of each private part by a key. Before, the parts themselves were pickled.
 """
 
 from collections.abc import Mapping
+from logging import getLogger
 from typing import Any
 
 from byzflow.aggregation.state import pack_tables, unpack_tables
 from byzflow.aggregation.upgrade.rules import upgrade_rule, upgrade_spec, upgrade_state
+from byzflow.registry.policies import describe_change
 from byzflow.upgrade.states import Converter, State
 
 SESSION_PARTS = {"monitor": "monitor", "loss check": "loss_check"}
@@ -16,6 +18,15 @@ SERVER_ATTRIBUTES = (
     *("_form", "_last_report", "_has_written_report", "_is_resumed", "_rounds", "_repeats", "_server_loss", "_rule"),
     *("_policy", "_auto_rule", "_spec", "_given_f", "_round_pool"),
 )
+
+
+def upgrade_server_state(saved: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a decoded `state_dict` of a `RobustServer` with today's keys. Up to 0.10, it had no form of results."""
+    stored = saved["aggregator"]
+    aggregator = upgrade_spec(stored)
+    if aggregator != stored and not saved.get("auto_rule"):
+        getLogger("byzflow").warning("%s", describe_change(stored, aggregator))
+    return {"form": "", **saved, "aggregator": aggregator, "memory": upgrade_state(saved["memory"])}
 
 
 def strip_names(attributes: Mapping[str, Any]) -> State:

@@ -7,14 +7,13 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.config.config import Config, is_data_path, replace_keys
-from byzflow.config.data import FILE_KEYS, has_data_files, make_read_options
+from byzflow.config.data import has_data_files, make_read_options
 from byzflow.config.resolved import Resolved
 from byzflow.config.stored_split import PERSON, TEST_FILES, agrees_on_description, finds_unpaired_test_files, is_folder
 from byzflow.config.typed_file import prefix_errors
 from byzflow.config.upgrade.people import find_person, holds_out_recognized_people
 from byzflow.errors import SpecError
 from byzflow.federation.runtime.saved_run import SavedRun
-from byzflow.learning import datasets
 from byzflow.learning.description.schema import Description
 from byzflow.learning.readers.columns import FEW_REPEATS_REASON, SPLIT_PERSON_REASON
 from byzflow.learning.samples import EACH_ROW, Kind, Words
@@ -76,21 +75,6 @@ def keep_reader(config: Config, saved: SavedRun) -> Config:
         return config
     log.warning("the checkpoint was trained with the reader of byzflow 0.1: %s is read so again", config.data.name)
     return replace_keys(config, "data", reader="legacy")
-
-
-def load_legacy_split(config: Config, options: dict[str, Any]) -> datasets.Split:
-    from byzflow.upgrade import tables
-
-    data, columns = config.data, make_read_options(config)
-    if not is_data_path(data.name):
-        raise SpecError(f"data.name: the checkpoint has no description, so it needs its file {data.name}")
-    newer_keys = [key for key in (*FILE_KEYS, "task") if key != "label" and getattr(data, key) is not None]
-    if unused := next(iter([*newer_keys, *sorted(options.keys() - {"test_share"})]), ""):
-        raise SpecError(f"data.{unused}: has no effect on the legacy reader of {data.name}: remove this key")
-    with prefix_errors("data.name"):
-        return tables.load_split(
-            data.name, label=columns.label, column=columns.group, seed=config.federation.seed, **options
-        )
 
 
 def describe_legacy_data(config: Config) -> Description:

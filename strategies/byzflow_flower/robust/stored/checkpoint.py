@@ -25,9 +25,9 @@ from byzflow_flower.robust.run import RobustRun
 from byzflow_flower.robust.stored.run_settings import RunSettings
 from byzflow_flower.robust.stored.stored_metrics import EVALUATE, SERVER, TRAIN, StoredMetrics
 from byzflow_flower.robust.stored.strategy_state import StrategyState
+from byzflow_flower.robust.upgrade import upgrade_checkpoint
 from byzflow_flower.robust.wrapped.start_call import StartCall
 from byzflow_flower.robust.wrapped.wrapping import list_nested_strategies
-from byzflow_flower.upgrade import upgrade_checkpoint
 
 logger = getLogger("flwr")  # Flower's own
 Evaluate = Callable[[int, ArrayRecord], MetricRecord | None]

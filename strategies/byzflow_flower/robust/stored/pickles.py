@@ -21,10 +21,10 @@ from byzflow_flower.robust.replies.server_model import ServerModel
 from byzflow_flower.robust.results.inner_strategy import InnerStrategy
 from byzflow_flower.robust.run import RobustRun
 from byzflow_flower.robust.step import RoundAggregator, build_receiver
+from byzflow_flower.robust.upgrade import upgrade_arguments
 from byzflow_flower.robust.waits.grace import Grace
 from byzflow_flower.robust.waits.stragglers import Stragglers
 from byzflow_flower.robust.wrapped.privacy import ServerNoise
-from byzflow_flower.upgrade import upgrade_arguments
 
 Plain = dict[str, Any]
 SIZES = {"declared": NodeSizes, **SIZES_BY_NAME}
@@ -41,7 +41,7 @@ def pack_part(part: Any) -> tuple[str, Any]:
 
 
 def unpack_part(kind: str, plain: Any) -> Any:
-    """Return the plain data of 0.14 and 0.15 as they are, for `byzflow_flower.upgrade`."""
+    """Return the plain data of 0.14 and 0.15 as they are, for `upgrade_pickles`."""
     if kind == "default buffers":
         return DEFAULT_BUFFERS
     if kind == "accountant":
