@@ -28,7 +28,7 @@ FAMILIES: dict[str, dict[str, tuple[str, ...]]] = {
     "aarch64": {"neon": ()},
     "arm64": {"neon": ()},
 }
-"""Machine -> families of its processors -> what the compiler must know of them; byzflow/engine/passes/with_c/kernels.py chooses."""
+"""Machine -> families of its processors -> what the compiler must know of them; `kernels.py` in FOLDER chooses."""
 OLDEST_MACOS = "11.0"  # the first for Apple's processors
 RELATIVE_LINK = re.compile(r"(!?)\[([^\[\]]*)\]\((?!\w+:|#)([^)#\s]+)[^)]*\)")
 NOTE = "The files that this page names are in the source archive, and its README.md has the links and pictures."

@@ -158,7 +158,8 @@ def test_the_source_archive_installs_without_a_compiler(
     zipfile.ZipFile(wheel).extractall(site)
     (site / "small.toml").write_text(SMALL_CONFIG)
     program = (
-        "import byzflow; from byzflow.cli import group; from byzflow.engine.passes.with_c.kernels import describe_kernels\n"
+        "import byzflow; from byzflow.cli import group\n"
+        "from byzflow.engine.passes.with_c.kernels import describe_kernels\n"
         "from byzflow_flower import Robust; from flwr.serverapp.strategy import FedAvg\n"
         "print(byzflow.__file__, describe_kernels(), Robust(FedAvg(), f=2).operator, sep='\\n')\n"
         "for line in ('new flower-app my-app', 'run small.toml'): group(line.split(), standalone_mode=False)\n"
