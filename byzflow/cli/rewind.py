@@ -26,7 +26,7 @@ def command(folder: Path, number: int | None, sites: tuple[str, ...], target: Pa
     Stop the server first. Existing files are unchanged, and spent privacy budget is not restored.
     """
     from byzflow.checkpoints.run_folder import FEDERATION_FILE, FLOWER_FILE, list_kept_rounds
-    from byzflow.cli.rollback import print_rounds, roll_back, withdraw_sites
+    from byzflow.cli.rewind_work import print_rounds, roll_back, withdraw_sites
 
     if sites and number is not None:
         raise ByzflowError(f"--without chooses the round itself: remove --round {number}")

@@ -16,7 +16,7 @@ from byzflow.checkpoints.outputs import read_outputs
 from byzflow.checkpoints.rewind import Erase, find_run_checkpoints, has_privacy, rewind_run
 from byzflow.checkpoints.run_folder import FEDERATION_FILE, FLOWER_FILE, NOTES, list_kept_rounds
 from byzflow.checkpoints.upgrade import add_earlier_members, rebuild_suspect_history
-from byzflow.cli.footprint import Footprint, select_nodes
+from byzflow.cli.rewind_site import Footprint, select_nodes
 from byzflow.cli.stdout import print_note
 from byzflow.common.text.json_text import json_text
 from byzflow.common.text.terminal import quote_argument
