@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Self, cast
 from byzflow.bounds import Bounds
 from byzflow.common.type_hints import read_signature
 from byzflow.engine.declared_state import STATE, Exclusion, LossReport, get_declared_state
-from byzflow.engine.result import Aggregation, Plan, StateOfAuto
+from byzflow.engine.plan import Plan
+from byzflow.engine.result import Aggregation, StateOfAuto
 from byzflow.engine.traits import NO_REPORT, NO_TRAITS, StateReport, Traits
 from byzflow.errors import NotEnoughSenders
 from byzflow.gram import Gram

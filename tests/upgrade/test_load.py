@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.errors import ActorError, GraphError
+from byzflow.errors import ActorError, GraphError, SpecError
 from byzflow.federation import RoundReport, Supervision
 from byzflow.graph import Message
 from byzflow.upgrade.states import CORE_TABLES, INTEGRATIONS, OWN_CONVERTERS, import_tables, list_converters
@@ -140,3 +140,15 @@ byzflow.upgrade.load(io.BytesIO({OLD_CLASS!r}))
 assert not sys.modules.keys() & {{"flwr", "lightning", *{INTEGRATIONS!r}}}
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
+
+
+def test_a_plan_keeps_the_path_by_which_pickles_name_it():
+    step, plan = (pickle.loads(b"cbyzflow.engine.plan\n%b\n." % name) for name in (b"Pass", b"Plan"))
+    expected = plan("median", 3, 10, (step("ranks", 160, 30, 0.5),))
+    assert pickle.loads(pickle.dumps(expected)) == expected
+    assert (step.__module__, plan.__module__) == ("byzflow.engine.plan", "byzflow.engine.plan")
+
+
+def test_the_error_of_an_attack_without_a_gradient_opens_from_its_earlier_path():
+    error = load(b"cbyzflow.learning.attacks.descent\nNoDescent\n(Vno loss\ntR.")
+    assert (isinstance(error, SpecError), str(error)) == (True, "no loss")

@@ -7,7 +7,7 @@ from functools import cache
 import torch
 
 from byzflow.engine.passes.interface import compute_inner_products, materialize_rows, reduce_columns
-from byzflow.engine.result import Pass, Plan
+from byzflow.engine.plan import Pass, Plan
 from byzflow.engine.screening import ScreenedMixing
 from byzflow.layout import create_on_cpu
 from byzflow.operators import ClampedMixing, CoordinateWise, Mixing, Operator, PreAggregator
