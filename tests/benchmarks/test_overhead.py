@@ -8,6 +8,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of Flow
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_each_row_runs_beside_its_baseline():
     from benchmarks.speed.overhead.__main__ import ROWS
 

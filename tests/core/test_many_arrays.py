@@ -10,6 +10,7 @@ from torch import nn
 import byzflow
 from byzflow.common.arrays import array_groups
 from tests.federation.loop_peers import WAIT_S, run_sites
+from tests.tiers import weekly_case
 
 SENDERS = 5
 
@@ -77,9 +78,9 @@ def count_median_peer_calls(layer, count):
     [
         (count_server_calls, "linear", 130),
         (count_server_calls, "norm", 140),
-        (count_peer_calls, "linear", 130),
+        weekly_case(count_peer_calls, "linear", 130),
         (count_peer_calls, "norm", 100),
-        (count_median_peer_calls, "norm", 230),
+        weekly_case(count_median_peer_calls, "norm", 230),
     ],
 )
 def test_each_further_array_costs_few_calls(count, layer, max_calls):

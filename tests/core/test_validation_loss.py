@@ -308,6 +308,7 @@ for model, other, weights, inputs in cases:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not HUB.exists(), reason="transformers and peft are not installed")
+@pytest.mark.weekly
 def test_a_resnet_18_with_batch_norm_and_a_transformer_with_lora():
     environment = os.environ | {"PYTHONPATH": str(HUB), "HF_HUB_OFFLINE": "1"}
     run = subprocess.run([sys.executable, "-c", HUB_MODELS], env=environment, capture_output=True, text=True)

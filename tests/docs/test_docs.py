@@ -91,6 +91,7 @@ def test_search_keywords_belong_to_existing_pages() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_the_program_of_the_lightning_tutorial_withstands_its_malicious_rank(tmp_path: Path) -> None:
     (program,) = find_code_blocks((ROOT / "docs" / "lightning.md").read_text(), "python")
     (tmp_path / "train.py").write_text(program.text)

@@ -14,6 +14,7 @@ from byzflow.errors import SpecError
 from byzflow.places import find_places
 from tests.attack_specs import ATTACKS, PER_RECEIVER
 from tests.federation.loop_peers import WAIT_S, are_equal, make_addresses, make_models, run_sites
+from tests.tiers import weekly_except
 
 ADAPTIVE = {"opt_alie", "opt_ipm", "opt_mixture", "dyn_opt", "hidden_vulnerability"}
 ADAPTIVE |= {"undo_progress", "undo_site", "shape_search"}
@@ -77,7 +78,7 @@ def test_an_attacker_follows_the_first_honest_peer_under_a_gossip_rule():
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("attack", ATTACKS)
+@pytest.mark.parametrize("attack", weekly_except(ATTACKS, set(ATTACKS) - {"opt_mixture", "dyn_opt", "opt_alie"}))
 def test_each_registered_attack_runs_or_is_refused_before_the_peers_connect(attack, caplog):
     if attack in PER_RECEIVER | NEED_TRAINING:
         with pytest.raises(SpecError, match=attack):

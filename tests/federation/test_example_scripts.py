@@ -35,6 +35,7 @@ def test_the_defence_learns_where_the_mean_does_not(example: str, options: list[
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_the_actor_demo() -> None:
     example = [preloaded_python(), str(ROOT / "examples" / "actor_demo.py")]
     run = subprocess.run([*example, "--demo", "all"], capture_output=True, text=True, timeout=900, check=False)

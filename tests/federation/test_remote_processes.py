@@ -42,6 +42,7 @@ from tests.preloaded import preloaded_python
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_the_local_script_runs_over_tls_and_exits_with_0() -> None:
     result = subprocess.run(
         ["bash", str(ROOT / "examples" / "remote_tcp" / "test_local.sh")],

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it forks a process that has imported torch")
 @pytest.mark.parametrize("share", [0.1, weekly_case(1.0)])
-@pytest.mark.parametrize("host", ["Robust", "RobustServer", "run", "run best"])
+@pytest.mark.parametrize("host", ["Robust", "RobustServer", "run", weekly_case("run best")])
 def test_a_kill_at_a_write_changes_nothing(host, share, tmp_path, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     program = [sys.executable, "-P", Path(__file__).with_name("killed_runs.py"), host, tmp_path, "0", str(share)]

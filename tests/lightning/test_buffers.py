@@ -58,6 +58,7 @@ def test_rare_samples_do_not_admit_a_misscaled_rank():
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_a_resumed_run_remembers_the_outliers_of_a_buffer():
     resumed, without_history = call_on_ranks(4, jobs.resume_running_mean)
     assert resumed == call_on_ranks(4, jobs.track_running_mean, "auto") != without_history

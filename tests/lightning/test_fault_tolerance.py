@@ -14,10 +14,11 @@ from byzflow_lightning import RobustDDP
 from tests.lightning.launcher_faults import FaultCase, check_fault_outcome
 from tests.lightning.model import Net, make_blobs
 from tests.lightning.rank_training import QUIET_OPTIONS
+from tests.tiers import weekly_case
 
 FAULT_CASES = [
     FaultCase("ddp_fork", "error", communicates=True),
-    FaultCase("ddp", "SIGTERM", workers=2),
+    weekly_case(FaultCase("ddp", "SIGTERM", workers=2)),
     FaultCase("ddp_fork", "SIGTERM"),
 ]
 

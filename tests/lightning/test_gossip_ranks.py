@@ -21,7 +21,7 @@ def run_ranks(folder, scenario):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scenario", ["healthy", "compressed"])
+@pytest.mark.parametrize("scenario", ["healthy", weekly_case("compressed")])
 def test_six_ranks_end_with_one_model_although_a_site_has_no_limit(scenario, tmp_path):
     results = run_ranks(tmp_path, scenario)
     assert results[0].startswith("[")

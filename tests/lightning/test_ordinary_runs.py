@@ -73,6 +73,7 @@ def test_a_healthy_training_with_torchmetrics_logs_only_its_rule_and_its_verdict
 
 @pytest.mark.slow
 @linux_only
+@pytest.mark.weekly
 def test_the_headline_tells_that_a_lost_rank_has_ended_the_run(tmp_path):
     output = check_fault_outcome(FaultCase("ddp", "dead rank"), tmp_path, runs_baseline=False)
     assert "Verdict of steps 0 to 3: the run ended early, and 1 of 3 ranks stood out." in output

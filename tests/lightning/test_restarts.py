@@ -32,7 +32,7 @@ FAULTS = [
     for epoch in range(EPOCHS)
 ]
 FAULTS += [Fault(kind, hook, epoch) for hook, epoch in SINGLE_HOOKS.items() for kind in KINDS]
-TYPICAL = {("validation_step", 2), ("training_step", 1), ("on_save_checkpoint", 0)}
+TYPICAL = {("validation_step", 2), ("training_step", 1)}
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +50,7 @@ def test_a_restart_loses_nothing(fault, check_restart):
 @pytest.mark.parametrize(
     ("job", "fault", "steps"),
     [
-        (Job(loader="plain", extra="max_steps"), Fault("kill", "validation_step", 2), 8),
+        weekly_case(Job(loader="plain", extra="max_steps"), Fault("kill", "validation_step", 2), 8),
         weekly_case(Job(loader="plain"), Fault("kill", "training_step"), 4),
         weekly_case(Job(loader="unequal"), Fault("kill", "training_step"), 4),
         weekly_case(Job(loader="unequal"), Fault("kill", "validation_step"), 5),

@@ -12,7 +12,6 @@ from tests.lightning.ranks import make_environment
 from tests.lightning.stalls import Outcome, run_job
 from tests.namespaces import find_skip_reason, start_hosts
 from tests.preloaded import LIGHTNING, preloaded_python
-from tests.tiers import weekly_case
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="it sends signals")]
 EXAMPLE = str(ROOT / "examples" / "lightning_stalled_rank.py")
@@ -29,9 +28,8 @@ def check_restart(outcome, rank, step=25):
     assert outcome.list_lost_ranks() == [rank]
 
 
-@pytest.mark.parametrize(
-    ("flags", "rank", "step"), [weekly_case([], 1, 25), weekly_case(["--kill"], 0, 25), (["--validation"], 1, 59)]
-)
+@pytest.mark.parametrize(("flags", "rank", "step"), [([], 1, 25), (["--kill"], 0, 25), (["--validation"], 1, 59)])
+@pytest.mark.weekly
 def test_torchrun_resumes_at_the_same_step(flags, rank, step, tmp_path):
     python = preloaded_python(LIGHTNING)
     options = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=3", "--max-restarts=1", "--no-python"]

@@ -84,7 +84,7 @@ def test_a_hung_rank_is_named_with_its_line_and_the_last_step_is_saved(case, tmp
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("case", weekly_except(LOSSES, [LOSSES[1], LOSSES[5], LOSSES[8]]), ids=str)
+@pytest.mark.parametrize("case", weekly_except(LOSSES, [LOSSES[1], LOSSES[5]]), ids=str)
 def test_a_lost_rank_is_named_and_the_last_step_is_saved(case, tmp_path):
     outcome = run_case(case, tmp_path)
     assert outcome.code != 0
@@ -110,6 +110,7 @@ def test_without_stall_timeout_a_failed_job_names_only_the_lost_rank(case, tmp_p
         assert torch.load(tmp_path / "on_exception.ckpt", weights_only=False)["byzflow"]["memories"]
 
 
+@pytest.mark.weekly
 def test_a_pause_is_logged_once_and_is_no_fault(tmp_path):
     outcome = run_case(StallCase("pause", "validation", 2, ending="none", batch=11), tmp_path)
     assert outcome.code == 0, outcome.output
