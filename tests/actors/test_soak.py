@@ -117,7 +117,8 @@ def is_running(pid):
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="it counts in /proc")
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.weekly) for seed in (1, 2, 3))])
+@pytest.mark.weekly
+@pytest.mark.parametrize("seed", range(4))
 def test_each_call_ends_truly_and_nothing_leaks(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(calls, "CANCEL_WAIT_S", 0.05)
     monkeypatch.setattr(tcp, "DIAL_ATTEMPTS", 1)

@@ -31,6 +31,7 @@ PLAN = runs.Plan(runs.ATTACKS, runs.AGGREGATORS, f=3, rounds=25, clients=10, see
     [weekly_case(["demo", "--rounds", "1"]), ["try", "tried-app", "--run-config", "num-server-rounds=1"]],
     ids=["demo", "try"],
 )
+@pytest.mark.weekly
 def test_workers_give_the_same_results(command, app_folder):
     reports = []
     for jobs in "1", "2":

@@ -30,7 +30,7 @@ def check_restart(tmp_path_factory):
 @pytest.mark.parametrize(
     ("tool", "extra", "fault", "steps"),
     [
-        ("RobustDDP", "", Fault("kill", "training_step", site="remote"), 4),
+        weekly_case("RobustDDP", "", Fault("kill", "training_step", site="remote"), 4),
         ("RankWatch", "", Fault("hang", "training_step", rank=2), 4),
         weekly_case("RobustDDP", "", Fault("hang", "validation_step", 2), 8),
         weekly_case("RobustDDP", "", Fault("hang", "training_step", rank=0), 4),

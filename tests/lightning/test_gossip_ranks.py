@@ -48,6 +48,7 @@ def test_an_error_of_the_peer_reaches_all_ranks(scenario, error, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_an_own_loop_is_shown_the_broadcast(tmp_path):
     run_ranks(tmp_path, "own_loop")
     assert "torch.distributed.broadcast" in (tmp_path / "00.log").read_text()

@@ -9,7 +9,7 @@ import pytest
 
 from tests.lightning.ranks import make_environment
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="it forks")]
+pytestmark = [pytest.mark.slow, pytest.mark.weekly, pytest.mark.skipif(sys.platform != "linux", reason="it forks")]
 WITH_POOL = ("client_app", "GossipTraining", "Federation", "VirtualWorkers", "RobustServer", "Robust")
 
 

@@ -77,6 +77,7 @@ def test_a_killed_worker_ends_all_ranks(run_shutdown):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_a_stuck_worker_ends_with_its_rank(run_shutdown):
     report = run_shutdown("stuck worker")
     assert (report["all processes ended"], report["codes"]) == (True, [0] * RANKS), report["log"]

@@ -27,8 +27,9 @@ def test_the_sharded_gradient_is_the_aggregate_of_whole_ones(fsdp_reports: Repor
     assert set(differences.values()) == {0.0}
 
 
-@pytest.mark.parametrize("way", [weekly_case("plain"), weekly_case("ModelParallelStrategy"), "FSDPStrategy"])
+@pytest.mark.parametrize("way", ["plain", "ModelParallelStrategy", "FSDPStrategy"])
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_a_broken_rank_costs_less_than_two_percent_and_is_named(run_on_ranks, way: str) -> None:
     runs = run_on_ranks(4, "sharded", "train", way)
     healthy = runs["none"]

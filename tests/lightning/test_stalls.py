@@ -100,7 +100,8 @@ TIMEOUTS = [
 ]
 
 
-@pytest.mark.parametrize("case", weekly_except(TIMEOUTS, TIMEOUTS[:1]), ids=str)
+@pytest.mark.parametrize("case", TIMEOUTS, ids=str)
+@pytest.mark.weekly
 def test_without_stall_timeout_a_failed_job_names_only_the_lost_rank(case, tmp_path):
     outcome = run_case(case, tmp_path)
     assert outcome.code != 0

@@ -128,6 +128,7 @@ def test_workers_and_schemas_of_a_broken_plugin(temp_site_packages: Path) -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_a_broken_plugin_is_one_warning_in_a_terminal(tmp_path: Path) -> None:
     install_plugin(tmp_path, "acme-rules", "import no_such_module")
     result = run_byzflow("list", path=tmp_path)

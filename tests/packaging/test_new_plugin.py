@@ -20,6 +20,7 @@ def invoke_new_plugin(*arguments: str) -> Result:
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_it_passes_its_own_tests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     result = invoke_new_plugin("My-aggregator")
