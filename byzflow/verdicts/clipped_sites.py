@@ -16,6 +16,7 @@ from byzflow.verdicts.rounds import MAX_LOW_SHARE, NODE, Round, name_node
 
 MAX_NORM_PER_SIZE = 3.5  # with momentum, a norm grows faster than the number of steps
 MAX_LISTED_SIZES = 100
+MAX_JOINED_SITES = 2  # in one setting of a verdict, whose line has no room for three of Flower's ids
 MAX_LOGGED_SITES = 10  # the verdict has all
 RECENT_ROUNDS = 100  # the log reads no more, so its time stays linear in the rounds
 

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
 from byzflow.verdicts import costs
-from byzflow.verdicts.clipped_sites import advise_on_trust, find_clipped_sites
+from byzflow.verdicts.clipped_sites import MAX_JOINED_SITES, advise_on_trust, find_clipped_sites
 from byzflow.verdicts.evaluations import collect_last_evaluations, describe_poor_evaluations
 from byzflow.verdicts.evidence import DISAGREES, PAUSED, Source
 from byzflow.verdicts.pace import find_late_sites
@@ -72,7 +72,7 @@ def judge_participants(
         if gravest in UNDECIDED and PAUSED in texts.get(UNUSUAL, ""):
             causes.append(PAUSE)
         elif name in clipped:
-            caveat = advise_on_trust({name: clipped[name]}, rounds)
+            caveat = advise_on_trust(clipped if len(clipped) <= MAX_JOINED_SITES else {name: clipped[name]}, rounds)
             assessment = join_texts(". ", assessment, caveat)
         elif may_be_large_site:
             causes.append(SIZE)

@@ -151,18 +151,20 @@ def test_a_server_that_knows_no_sizes_asks_for_them(sizes, caplog):
     assert ("declare the sizes" in line) == (sizes is None)
 
 
-def test_each_line_of_a_verdict_has_the_whole_settings_of_its_own_site():
+@pytest.mark.parametrize("count", [2, 3])
+def test_each_line_of_a_verdict_has_whole_settings_for_two_sites_or_else_for_its_own(count):
     ids = [10**19 + number for number in range(7)]
-    weights = {f"node {node}": 0.2 if node in ids[:3] else 1 for node in ids}
+    weights = {f"node {node}": 0.2 if node in ids[:count] else 1 for node in ids}
     fact = "its updates are 5.5 times the usual size, as with new data, or labels that were wrong from its first round"
-    unusual = dict.fromkeys([*weights][:3], fact)
+    unusual = dict.fromkeys([*weights][:count], fact)
     norms = dict.fromkeys(unusual, (0.0123, 5.47, 1))
     fields = {"unusual": unusual, "norms": norms, "server": FLOWER, "examples": dict.fromkeys(weights, 10)}
     rounds = [Round(number, [*weights], weights, basis={"host": "Robust"}, **fields) for number in range(1, 6)]
     lines = [line for line in judge_rounds(rounds).lines() if "trusted_nodes" in line]
-    for node, line in zip(ids[:3], lines, strict=True):
-        assert read_trust(line) == [{node: 0.0123}]
-        assert line.endswith(f"exclude_nodes=[{node}].")
+    for node, line in zip(ids[:count], lines, strict=True):
+        nodes = ids[:2] if count == 2 else [node]
+        assert read_trust(line) == [dict.fromkeys(nodes, 0.0123)]
+        assert line.endswith(f"exclude_nodes={nodes}.")
 
 
 @pytest.mark.parametrize("earlier", ["node 1", "node 4"])
