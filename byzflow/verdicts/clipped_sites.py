@@ -16,7 +16,6 @@ from byzflow.verdicts.rounds import MAX_LOW_SHARE, NODE, Round, name_node
 
 MAX_NORM_PER_SIZE = 3.5  # with momentum, a norm grows faster than the number of steps
 MAX_LISTED_SIZES = 100
-MAX_JOINED_SITES = 2  # in one setting of a verdict, whose line has no room for three of Flower's ids
 MAX_LOGGED_SITES = 10  # the verdict has all
 RECENT_ROUNDS = 100  # the log reads no more, so its time stays linear in the rounds
 
@@ -66,7 +65,7 @@ def list_new_clipped(rounds: Sequence[Round], logged: set[str]) -> list[str]:
         lines.append(f"{_describe_shares(large)} {_advise_on_sizes(rounds)}")
     if others:
         others = dict(list(others.items())[:MAX_LOGGED_SITES])
-        lines.append(f"{_describe_shares(others)} {advise_on_trust(others, rounds)}.")
+        lines.append(f"{_describe_shares(others)} {advise_on_trust(others, rounds)}")
     return lines
 
 
@@ -106,15 +105,15 @@ def advise_on_trust(sites: Mapping[str, ClippedSite], rounds: Sequence[Round]) -
         exclusion = f"pass {format_exclusion([*map(last.get_node_id, last.set_aside), *norms], last.server)}"
     elif host == SERVER.name:
         exclusion = f"call {' and '.join(f'updates.pop({node})' for node in norms)} before aggregate"
-    ratios = " and ".join(f"{site.ratio:,g}" for site in sites.values())
-    subject = "Such a site"
+    ratio = f"{'up to ' if len(sites) > 1 else ''}{max(site.ratio for site in sites.values()):,g}"
+    subject = "A clipped site"
     is_simulation = not (host or last.server)
     has_sizes = bool(last.examples or last.sizes)
     if not is_simulation and not has_sizes:  # only a simulation knows them by itself
-        subject = "If such a site has many more examples, declare the sizes. Otherwise it"
+        subject = "If a clipped site has many more examples, declare the sizes. Otherwise it"
     return (
         f"{subject} has either new data or a fault, so check its data and code. If they are fine, pass {trust}: that "
-        f"is {ratios} times the others' norm, the site has chosen it, and trust admits a backdoor. If not, {exclusion}"
+        f"is {ratio} times the others' norm, the site has chosen it, and trust admits a backdoor. If not, {exclusion}."
     )
 
 

@@ -4,11 +4,12 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
 from byzflow.verdicts import costs
-from byzflow.verdicts.clipped_sites import MAX_JOINED_SITES, advise_on_trust, find_clipped_sites
+from byzflow.verdicts.clipped_sites import find_clipped_sites
 from byzflow.verdicts.evaluations import collect_last_evaluations, describe_poor_evaluations
 from byzflow.verdicts.evidence import DISAGREES, PAUSED, Source
 from byzflow.verdicts.pace import find_late_sites
 from byzflow.verdicts.participants import (
+    CLIPPED,
     FAILED,
     FILTER,
     KINDS,
@@ -51,9 +52,7 @@ def judge_participants(
     by_kind = _collect_evidence(rounds, kept_round, usages, suspects, low_shares, large)
 
     entries = []
-    clipped = find_clipped_sites(rounds)
-    clipped = {name: site for name, site in clipped.items() if not site.is_explained_by_size(rounds[-1])}
-    clipped = {name: site for name, site in clipped.items() if name not in suspects}
+    clipped = {name for name, site in find_clipped_sites(rounds).items() if not site.is_explained_by_size(rounds[-1])}
     identities = collect_claims(rounds)
     for name in dict.fromkeys(name for kind in KINDS for name in by_kind[kind]):
         usage = usages[name]
@@ -71,8 +70,9 @@ def judge_participants(
             causes.append(FILTER)
         if gravest in UNDECIDED and PAUSED in texts.get(UNUSUAL, ""):
             causes.append(PAUSE)
-        elif name in clipped:
-            caveat = advise_on_trust(clipped if len(clipped) <= MAX_JOINED_SITES else {name: clipped[name]}, rounds)
+        elif name in clipped and name not in suspects:
+            causes.append(CLIPPED)
+            caveat = "It has been clipped since its first round"
             assessment = join_texts(". ", assessment, caveat)
         elif may_be_large_site:
             causes.append(SIZE)

@@ -17,7 +17,7 @@ SUSPECT, REJECTED, FAILED, SERVED_BADLY, LOW_SHARE, UNUSUAL, MISSING = KINDS
 MIN_EXCLUDED_SHARE = 0.25
 MAX_SOURCES = 2
 MIN_CALM_ROUNDS = 2
-FILTER, SIZE, PAUSE = "filter", "size", "pause"
+FILTER, SIZE, PAUSE, CLIPPED = "filter", "size", "pause", "clipped"
 LARGE_SITE = "Its size may explain that"
 
 
@@ -35,7 +35,7 @@ class Entry:
     summary: str = ""
     """The rounds without its update, and the strongest evidence."""
     causes: Sequence[str] = ()
-    """FILTER if a filter's decision is evidence, and SIZE or PAUSE if its size or its zero updates may explain that."""
+    """FILTER if a filter's decision is evidence; SIZE, PAUSE or CLIPPED if size, zeros or new data may explain that."""
 
     __setstate__ = restore_state
 

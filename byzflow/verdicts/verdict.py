@@ -10,6 +10,7 @@ from byzflow.common.text.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow.records.tables import SharedTable
 from byzflow.verdicts import costs, protection
+from byzflow.verdicts.clipped_sites import advise_on_trust, find_clipped_sites
 from byzflow.verdicts.evaluations import find_score_gaps, list_site_scores
 from byzflow.verdicts.evidence import infer_source, is_credible
 from byzflow.verdicts.findings import UNDECIDED, join_texts, judge_participants
@@ -17,6 +18,7 @@ from byzflow.verdicts.hosts import PEER
 from byzflow.verdicts.identities import join_reported_ids
 from byzflow.verdicts.pace import describe_stragglers
 from byzflow.verdicts.participants import (
+    CLIPPED,
     FILTER,
     KINDS,
     MISSING,
@@ -98,6 +100,7 @@ class Verdict:
         "validation" reports a `server_loss` that was wrong, unsuitable or unavailable.
         "protection" reports more suspects than f in a round, or a validation loss above twice its first value.
         "few replies" reports rounds without a majority or with short steps, and "large sites" those that were clipped.
+        "clipped sites" has the settings that trust or exclude the sites that were clipped from their first round on.
         "unlearned arrays" has the senders that change arrays outside `heads` which too few others train.
         "outvoted" counts the sampled rounds in which half of the updates were dropped, and "unequal sizes" reports
         equal weights for very unequal numbers of examples.
@@ -314,6 +317,9 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     if failure:
         training["protection"] = failure
     training |= costs.describe_costs(by_node)
+    if clipped := [entry.participant for entry in entries if CLIPPED in entry.causes]:
+        sites = find_clipped_sites(rounds)
+        training["clipped sites"] = advise_on_trust({name: sites[name] for name in clipped}, rounds)
     gaps = find_score_gaps(rounds)
     if remark := gaps.describe():
         training["metric gaps"] = remark

@@ -55,7 +55,8 @@ def test_the_verdict_repeats_them_and_accuses_nobody(tmp_path):
     assert not verdict.suspects
     assert ("Zug", "unusual") in [(finding.participant, finding.kind) for finding in verdict.findings]
     (entry,) = verdict.entries
-    assert all(words in entry.format_line() for words in ("% of its usual share", "trusted_nodes={'Zug': ", "pop("))
+    assert all(words in entry.format_line() for words in ("% of its usual share", "clipped"))
+    assert all(words in verdict.training["clipped sites"] for words in ("trusted_nodes={'Zug': ", "pop("))
     assert byzflow.make_verdict(tmp_path / "audit.jsonl").lines() == verdict.lines()
 
 
@@ -151,20 +152,18 @@ def test_a_server_that_knows_no_sizes_asks_for_them(sizes, caplog):
     assert ("declare the sizes" in line) == (sizes is None)
 
 
-@pytest.mark.parametrize("count", [2, 3])
-def test_each_line_of_a_verdict_has_whole_settings_for_two_sites_or_else_for_its_own(count):
-    ids = [10**19 + number for number in range(7)]
+@pytest.mark.parametrize("count", [1, 2, 3, 6])
+def test_one_line_of_a_verdict_has_the_settings_for_all_clipped_sites(count):
+    ids = [10**19 + number for number in range(20)]
     weights = {f"node {node}": 0.2 if node in ids[:count] else 1 for node in ids}
     fact = "its updates are 5.5 times the usual size, as with new data, or labels that were wrong from its first round"
     unusual = dict.fromkeys([*weights][:count], fact)
     norms = dict.fromkeys(unusual, (0.0123, 5.47, 1))
     fields = {"unusual": unusual, "norms": norms, "server": FLOWER, "examples": dict.fromkeys(weights, 10)}
     rounds = [Round(number, [*weights], weights, basis={"host": "Robust"}, **fields) for number in range(1, 6)]
-    lines = [line for line in judge_rounds(rounds).lines() if "trusted_nodes" in line]
-    for node, line in zip(ids[:count], lines, strict=True):
-        nodes = ids[:2] if count == 2 else [node]
-        assert read_trust(line) == [dict.fromkeys(nodes, 0.0123)]
-        assert line.endswith(f"exclude_nodes={nodes}.")
+    (line,) = [line for line in judge_rounds(rounds).lines() if "trusted_nodes" in line]
+    assert read_trust(line) == [dict.fromkeys(ids[:count], 0.0123)]
+    assert line.endswith(f"exclude_nodes={ids[:count]}.")
 
 
 @pytest.mark.parametrize("earlier", ["node 1", "node 4"])
