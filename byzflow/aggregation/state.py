@@ -220,7 +220,8 @@ def as_checkpoint_error(source: object) -> Iterator[None]:
     except ByzflowError:
         raise
     except (ValueError, TypeError, LookupError, AttributeError, RuntimeError) as error:  # also RecursionError
-        raise CheckpointError(f"{source} is not a checkpoint of byzflow: {format_error(error)}") from None
+        problem = f"{source} is not a checkpoint of byzflow ({format_error(error)})"
+        raise CheckpointError(f"{problem}: use one that byzflow saved, whole and unchanged") from None
 
 
 def has_checkpoint(path: str | Path) -> bool:
