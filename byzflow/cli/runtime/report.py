@@ -161,6 +161,7 @@ def _print_tables(
         "csv": lambda: report.format_csv(plan, tables, note, seeds),
         "json": lambda: report.format_json(plan, tables, note, seeds),
     }
-    print_data((text := formatters[kind]()) + "\n")
+    text = formatters[kind]()
+    print_data(text + "\n")
     if kind in ("tex", "booktabs") and ENGINE_TEST in text:
         print_note("pdfLaTeX lacks some characters, and prints their codes: use LuaLaTeX")

@@ -1,6 +1,7 @@
 """The expected cost of an operator: its passes over the rows, with bytes, operations and time."""
 
 import timeit
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
 
@@ -96,13 +97,12 @@ def measure_speeds(threads: int) -> _Speeds:
     moved = n * d * 4
     read = moved / min(timeit.repeat(lambda: [source[0].sum() for source in rows.sources], repeat=3, number=1))
     middle = RankMean(n // 2, n // 2 + 1)
-    rank, gram, mix = (
-        max(min(timeit.repeat(work, repeat=3, number=1)) - passes * moved / read, 1e-6)
-        for work, passes in (
-            (lambda: reduce_columns(rows, middle, rule=middle), 1),
-            (lambda: compute_inner_products(rows, []), 1),
-            (lambda: materialize_rows(mixed), 2),
-        )
-    )
+
+    def time_arithmetic(work: Callable[[], object], passes: int) -> float:
+        return max(min(timeit.repeat(work, repeat=3, number=1)) - passes * moved / read, 1e-6)
+
+    rank = time_arithmetic(lambda: reduce_columns(rows, middle, rule=middle), passes=1)
+    gram = time_arithmetic(lambda: compute_inner_products(rows, []), passes=1)
+    mix = time_arithmetic(lambda: materialize_rows(mixed), passes=2)
     comparators = len(build_sorting_network(n, n // 2, n // 2 + 1))
     return _Speeds(read, (n + 1) * (n + 2) * d / gram, 2 * n * n * d / mix, comparators * d / rank)

@@ -186,7 +186,8 @@ class CPasses(Passes):
         n = self.rows.n
         for table in self._shared_tables:
             leaves = [span.leaf for span in table.spans]
-            table_rules, kind = rules.take(leaves, 0), KINDS[self.rows.layout.leaves[leaves[0]].dtype]
+            table_rules = rules.take(leaves, 0)
+            kind = KINDS[self.rows.layout.leaves[leaves[0]].dtype]
             selected = [None if arrays is None else pack_addresses([arrays[k] for k in leaves]) for arrays in operands]
             work = bind_table(self._library.candidate, table, n, table_rules.ctypes.data, factor, *selected, kind)
             run_in_parts(work, table.d, TILE_WIDTH, n)
