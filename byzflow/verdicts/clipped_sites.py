@@ -70,7 +70,7 @@ def list_new_clipped(rounds: Sequence[Round], logged: set[str]) -> list[str]:
 
 
 def _describe_shares(sites: Mapping[str, ClippedSite]) -> str:
-    shares = join_names((f"{name} ({site.share:.0%} counts)" for name, site in sites.items()), MAX_LOGGED_SITES)
+    shares = join_names((f"{name} ({site.share:.0%} is used)" for name, site in sites.items()), MAX_LOGGED_SITES)
     return f"the updates of {shares} have been mostly clipped away since the first one."
 
 
@@ -100,7 +100,7 @@ def advise_on_trust(sites: Mapping[str, ClippedSite], rounds: Sequence[Round]) -
         trust += f" (for a config file, --set {quote_argument(table)})"
     if last.trusted:
         trust += " beside the present ones"
-    exclusion = "leave it out of the run"
+    exclusion = "leave them out of the run"
     if last.server:
         exclusion = f"pass {format_exclusion([*map(last.get_node_id, last.set_aside), *norms], last.server)}"
     elif host == SERVER.name:
@@ -112,8 +112,9 @@ def advise_on_trust(sites: Mapping[str, ClippedSite], rounds: Sequence[Round]) -
     if not is_simulation and not has_sizes:  # only a simulation knows them by itself
         subject = "If a clipped site has many more examples, declare the sizes. Otherwise it"
     return (
-        f"{subject} has either new data or a fault, so check its data and code. If they are fine, pass {trust}: that "
-        f"is {ratio} times the others' norm, the site has chosen it, and trust admits a backdoor. If not, {exclusion}."
+        f"{subject} has either new data or a fault, so check its data and code. For healthy sites only, pass {trust}: "
+        f"their own updates set that norm, {ratio} times the others'. A trusted site can insert a backdoor. "
+        f"For faulty sites, {exclusion}."
     )
 
 

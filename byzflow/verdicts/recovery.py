@@ -41,7 +41,7 @@ def _describe_done_steps(rounds: Sequence[Round]) -> str:
 def describe_unmatched_exclusions(absent: Sequence[str], joined: Sequence[str]) -> str:
     """Return the warning that excluded ids are not connected, with the new nodes that may be the same sites."""
     text = (
-        f"exclude_nodes retires {join_names(absent, MAX_NAMES)}: not connected. But a SuperNode without a "
+        f"exclude_nodes lists {join_names(absent, MAX_NAMES)}: not connected. Check the id. A SuperNode without a "
         "registered key gets a new id at each start, and then trains again."
     )
     if joined:

@@ -162,7 +162,7 @@ def test_an_excluded_site_with_a_new_id_is_not_reported_as_excluded(copied_run_f
         nodes, 17, checkpoint=copied_run_folder, exclude_nodes=[100, 102], audit_file=tmp_path / "audit.jsonl"
     )
     verdict = byzflow.make_verdict(strategy)
-    expected = r"Excluded: node 100 in rounds 1 to 17\. exclude_nodes retires node 102: .* New: node 815\."
+    expected = r"Excluded: node 100 in rounds 1 to 17\. exclude_nodes lists node 102: .* New: node 815\."
     assert re.fullmatch(expected, verdict.training["recovered"])
     assert verdict == byzflow.make_verdict(tmp_path / "audit.jsonl")
 

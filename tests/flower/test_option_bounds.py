@@ -45,7 +45,7 @@ def make_robust(**options):
         (MEDIAN | {"exclude_after": 1}, {"aggregator": "mean", "f": 0}, "exclude_after needs f"),
         (MEDIAN, {"aggregator": "fltrust"}, "pass server_update"),
         ({"strategy_metrics": "median"}, {"strategy_metrics": "raw"}, "strategy_metrics must"),
-        ({"exclude_nodes": [1]}, {"exclude_nodes": [True]}, "list of node ids"),
+        ({"exclude_nodes": [1]}, {"exclude_nodes": [True]}, "numeric node ids"),
         ({"audit": False}, {"audit_file": "audit.jsonl"}, "need the audit"),
         ({"checkpoint": "run", "keep_checkpoints": True}, {"keep_checkpoints": 1}, "True or False"),
         ({"checkpoint": "run", "keep_checkpoints": True}, {"checkpoint": None}, "needs the folder"),

@@ -158,7 +158,7 @@ def test_a_server_waits_for_a_node_in_place_of_the_one_that_is_aside(node_wait_c
 
 def test_an_unknown_id_is_warned_of(caplog):
     run_strategy(Robust(FedAvg(), f=1, exclude_nodes=[7]), make_grid(), rounds=2)
-    assert caplog.text.count("retires node 7: not connected") == 2  # in round 1, and in the verdict
+    assert caplog.text.count("lists node 7: not connected") == 2  # in round 1, and in the verdict
 
 
 @pytest.mark.parametrize(

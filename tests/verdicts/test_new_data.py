@@ -44,7 +44,7 @@ def test_the_log_gives_both_settings_once_in_round_3(caplog):
     assert line.startswith("round 3:")
     assert read_trust(line) == [{"Zug": pytest.approx(max(norms[:3]), rel=0.005)}]
     assert float(re.search(r"([\d.]+) times the others'", line)[1]) == pytest.approx(max(norms[:3]), rel=0.03)
-    assert re.search(r"Zug \(1?\d% counts\)", line)
+    assert re.search(r"Zug \(1?\d% is used\)", line)
     assert all(words in line for words in ("new data or a fault", "backdoor", "updates.pop('Zug')"))
 
 

@@ -95,7 +95,7 @@ def parse_node_ids(name: str, nodes: object) -> tuple[int, ...]:
     """Return the ids of the option `name` in order. Raises ArgumentError for anything but integers."""
     ids: list[Any] = list(nodes) if isinstance(nodes, Iterable) and not isinstance(nodes, str | bytes) else [None]
     if not all(isinstance(node, Integral) and not isinstance(node, bool) for node in ids):
-        raise ArgumentError(f"{name} must be a list of node ids, such as [4711], got {nodes!r:.80}")
+        raise ArgumentError(f"{name} takes numeric node ids, such as [4711], got {nodes!r:.80}")
     return tuple(sorted(set(map(int, ids))))
 
 
