@@ -80,6 +80,17 @@ def test_other_long_updates_stay_suspect(change, is_advised, caplog):
     assert bool(read_trust(caplog.text)) == is_advised
 
 
+@pytest.mark.parametrize(("sign", "suspects"), [(0, []), (-1, ["Zug"])], ids=["new data", "reversed"])
+def test_a_steady_site_is_suspect_if_it_reverses_the_others(sign, suspects):
+    common, own = np.random.default_rng(0).normal(size=(2, SIZE)) / SIZE**0.5
+    server = byzflow.RobustServer()
+    for number in range(10):
+        updates = np.random.default_rng(number + 2).normal(size=(len(SITES), SIZE)) / SIZE**0.5 + 0.3 * common
+        updates[-1] = 5 * (own + 0.4 * sign * common)
+        server.aggregate(dict(zip(SITES, updates, strict=True)), start=0)
+    assert byzflow.make_verdict(server).suspects == suspects
+
+
 @pytest.mark.parametrize(
     ("length", "options"),
     [(1, {}), (1.9, {}), (8, {"trusted_nodes": {"Zug": 1}}), (8, {"aggregator": "median", "f": 1})],

@@ -49,6 +49,7 @@ EXPECTED_COSINE_SHARE = 0.75
 # If updates cancel despite such a median cosine, an attacker stalls the training.
 MIN_PROGRESS_COSINE = 0.5
 MIN_STEADY_COSINE = 0.5  # with the sender's own recent direction; noise has about 0
+MIN_REVERSED_OVERLAP = 0.06  # unrelated updates have about 0.035, and half of them seem reversed
 OPPOSED_STRENGTH = 0.6  # it makes a suspect in five rounds
 # These four are multiples of the round's median.
 MAX_LENGTH = 3.5
@@ -519,13 +520,14 @@ def _list_evidence(
 def _may_have_new_data(state: Mapping[str, Any], update: _Update) -> bool:
     """Return whether a sender has been as long since its first round, in one direction, and has done no harm.
 
-    Without a loss, the others must lack a common direction, as near their optimum. Labels that were wrong from the
-    start look the same, so only an exclusion then makes a suspect.
+    Without a loss, the others must lack a common direction, as near their optimum, and it must not reverse theirs.
+    Labels that were wrong from the start look the same, so only an exclusion then makes a suspect.
     """
     keeps_norm = update.norm / update.work < changes.MIN_JUMP * state.get("first long norm", 0.0)
     keeps_direction = update.is_screened and state.get("usual cosine", 1.0) > MIN_STEADY_COSINE
-    is_plausible = update.is_harmless or (update.median_cosine < MIN_PROGRESS_COSINE and not update.is_harmful)
-    return keeps_norm and keeps_direction and is_plausible
+    reverses_others = update.has_reversed and state["overlap"] > MIN_REVERSED_OVERLAP
+    is_plausible = update.median_cosine < MIN_PROGRESS_COSINE and not (update.is_harmful or reverses_others)
+    return keeps_norm and keeps_direction and (update.is_harmless or is_plausible)
 
 
 def _track_sizes(state: changes.SenderState, update: _Update, peak_norm: float) -> None:
