@@ -53,7 +53,7 @@ class PeerLog:
 
     def add_round(self, received: Received, record: RoundRecord) -> None:
         if self._advises_sizes and len(self._rounds.rounds) < MIN_COMPARED_ROUNDS:
-            self._warn_of_large_peers(received)
+            self._warn_of_large_peers(received, record.trusted or ())
         if self._checks_mixing:
             self._check_mixing(received, record)
         self._rounds.log_round(record, logs_faults=False)
@@ -121,7 +121,7 @@ class PeerLog:
                 "almost no weight. Restart any missing peer. If the peers differ in their amount of data, pass sizes="
             )
 
-    def _warn_of_large_peers(self, received: Received) -> None:
+    def _warn_of_large_peers(self, received: Received, trusted: Sequence[NodeId]) -> None:
         """Compare the norms of the first updates, which follow the number of steps. Later ones also follow the loss."""
         models = [[state.parameters] for state in received.trained.values()]
         sample, _ = sample_updates(models, [received.start.parameters])
@@ -132,7 +132,7 @@ class PeerLog:
             others = [other_norm for other, other_norm in norms.items() if other != node]
             ratios = self._norm_ratios.setdefault(node, [])
             ratios.append(norm / median(others or [norm]))
-            if len(ratios) == MIN_COMPARED_ROUNDS and min(ratios) > MIN_LARGE_RATIO:
+            if len(ratios) == MIN_COMPARED_ROUNDS and min(ratios) > MIN_LARGE_RATIO and node not in trusted:
                 log.warning(
                     f"round {received.round + 1}: the updates of node {node} are {median(ratios):.2g} times the usual "
                     "size, and count less for that. If it is healthy and has more data, pass sizes=[...] with the "

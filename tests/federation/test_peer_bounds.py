@@ -323,12 +323,17 @@ def test_an_attacker_waits_half_a_timeout_for_the_rest_of_the_honest_models(send
     assert ("attacking without" in caplog.text) == (senders < 2)
 
 
-@pytest.mark.parametrize(("ratios", "warnings"), [([2.1] * 4, 1), ([2.1] * 2, 0), ([2.1, 2, 2.1, 2.1], 0)])
-def test_a_peer_with_large_updates_in_each_of_the_first_three_rounds_is_named(ratios, warnings, caplog):
+@pytest.mark.parametrize(
+    ("ratios", "trusted", "warnings"),
+    [([2.1] * 4, (1,), 1), ([2.1] * 4, (2,), 0), ([2.1] * 2, None, 0), ([2.1, 2, 2.1, 2.1], None, 0)],
+)
+def test_a_peer_with_large_updates_in_each_of_the_first_three_rounds_is_named(ratios, trusted, warnings, caplog):
     log = PeerLog(advises_sizes=True)
     for number, ratio in enumerate(ratios):
         trained = {0: make_state(1), 1: make_state(1), 2: make_state(ratio)}
-        log.add_round(Received(0, number, make_state(0), trained, (), ()), RoundRecord(number, 0.0, ()))
+        log.add_round(
+            Received(0, number, make_state(0), trained, (), ()), RoundRecord(number, 0.0, (), trusted=trusted)
+        )
     assert caplog.text.count("the updates of node 2") == len(caplog.records) == warnings
 
 
