@@ -132,9 +132,14 @@ def test_the_nodes_of_a_resumed_run_keep_their_sites(tmp_path):
     write_sites(tmp_path, west=300)
     resumed = build_federation(by_id, "star")
     assert (resumed.observer.site_names, resumed.state.run.trusted.keys()) == (names, {2})
+    write_sites(tmp_path, west=300, east=20)
+    with pytest.raises(SpecError, match=r'federation.trusted_nodes = \["süd"\]'):
+        build_federation(by_id, "star")
+    (tmp_path / "data" / "east.csv").unlink()
+    write_sites(tmp_path, west=300)
 
     del describe_checkpoint(tmp_path / "run" / "federation.safetensors").settings[SITES]  # an earlier release lacks it
-    with pytest.raises(SpecError, match=r'federation.trusted_nodes = \["site 7"\]'):
+    with pytest.raises(SpecError, match=r'federation.trusted_nodes = \["<the site of node 2 '):
         build_federation(by_id, "star")
     write_sites(tmp_path)
     assert build_federation(by_id, "star").state.run.trusted.keys() == {2}

@@ -113,9 +113,14 @@ def _find_id(key: str, entry: int | str, names: Sites) -> int:
     return ids[0]
 
 
-def refuse_moving_ids(written: Config, resolved: Config, split: Split) -> None:
-    """Raise SpecError, with the lines to paste, if the `written` keys have an id where they could have a name."""
+def refuse_moving_ids(written: Config, resolved: Config, split: Split, stored: Sites | None = None) -> None:
+    """Raise SpecError, with the lines to paste, if the `written` keys have an id where they could have a name.
+
+    The ids of a resumed run with other data mean its `stored` sites, which an older checkpoint lacks.
+    """
     sites, parts = name_sites(resolved, split), _name_parts(resolved, split)
+    if stored is not None:
+        sites = {node: stored.get(node, f"<the site of node {node} in the earlier rounds>") for node in sites}
     moving = {node: site for node, site in sites.items() if not isinstance(written.data.shards.get(node), str)}
     has_own_nodes = len(parts) == len(split.group_names)  # a mix of small clients is no site to size, or to give a role
     values = {key: _read_nodes(written, key) for key in (NODE_KEYS if has_own_nodes else VETTING_KEYS)}
