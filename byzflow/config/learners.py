@@ -138,8 +138,10 @@ class Learners:
                 own_rows = None
                 if is_deployed or resolved.chooses_round:  # only the server may have the keys of the model's file
                     own_rows = _select_site_validation(config, split, part, validation, held_groups)
-                settings[node]["site_validation"] = own_rows
-                scoring_sites += node not in attacks and len((own_rows or settings[node]["site_test"])[1]) >= min_rows
+                labels = (own_rows or settings[node]["site_test"])[1]
+                lacks_classes = task.score_name in ("balanced_accuracy", "auc") and len(labels.unique()) < 2
+                settings[node]["site_validation"] = None if lacks_classes else own_rows
+                scoring_sites += node not in attacks and len(labels) >= min_rows and not lacks_classes
             if config.model.own_start:
                 settings[node]["learner"] = _build_own_model(config, split, node, module)
         if len(split.train_y):  # a server may have no samples

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import byzflow
+from byzflow.aggregation.state import load_state
 from byzflow.config.build import build_federation, make_plan
 from byzflow.config.config import replace_keys
 from byzflow.config.data import describe_data, load_split
@@ -191,6 +192,38 @@ def test_the_best_round_is_refused_if_too_few_sites_can_score(tmp_path: Path, ke
         make_plan(load_best_round_config(tmp_path, f"{key}=0.03"), "star")
     make_plan(load_best_round_config(tmp_path, f"{key}=0.2"), "star")
     make_plan(load_best_round_config(tmp_path, f"{key}=0.03", "model.keep=last"), "star")
+
+
+def load_rare_class_config(folder: Path, sites_with_cases: str, *settings: str) -> Any:
+    for site in "abcde":
+        outcomes = ("no", "yes" if site in sites_with_cases else "no")
+        write_site_csv(folder / "data" / f"{site}.csv", 80, outcome=lambda row, own=outcomes: own[row % 2])
+    fixed = ["data.partition=column:file", "nodes.count=5", "aggregation.f=1", "model.name=softmax", "model.keep=best"]
+    return load_site_config(folder / "data", *fixed, f"model.file={folder / 'm.safetensors'}", *settings)
+
+
+@pytest.mark.parametrize("score", ["auc", "balanced_accuracy"])
+def test_the_best_round_is_refused_if_too_few_sites_have_two_classes(tmp_path: Path, score: str) -> None:
+    with pytest.raises(SpecError, match=r"model\.keep: .* 3 sites .* only 2 "):
+        make_plan(load_rare_class_config(tmp_path, "ab", f"metrics.score={score}"), "star")
+    make_plan(load_rare_class_config(tmp_path, "ab"), "star")
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("rows", ["data.test_share=0.3", "data.validation=0.3"])
+def test_sites_with_one_class_do_not_choose_by_balanced_accuracy(tmp_path: Path, rows: str) -> None:
+    keys = rows, "metrics.score=balanced_accuracy", f"federation.checkpoint={tmp_path / 'run'}"
+    build_federation(load_rare_class_config(tmp_path, "abc", *keys), "star").train(2)
+    choice = json.loads(load_state(tmp_path / "run" / "federation.safetensors")["model_writer"]["choice"])
+    assert len(choice["best"]["sites"]) == 3
+
+
+@pytest.mark.medium
+def test_a_tie_of_the_sites_goes_to_the_later_round(tmp_path: Path) -> None:
+    settings = load_rare_class_config(tmp_path, "abcde", "model.name=mlp", "training.lr=1e-7")
+    federation = build_federation(settings, "star")
+    assert len({*federation.train(3).metric("accuracy")}) == 1
+    assert get_kept_round(federation) == 3
 
 
 def test_a_site_that_hardly_widens_a_scale_keeps_its_part_in_it(

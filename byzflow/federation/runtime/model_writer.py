@@ -147,7 +147,10 @@ class ModelWriter:
     async def add_round(
         self, report: RoundReport, is_evaluated: bool = False, solver_state: State | None = None
     ) -> None:
-        """Write the model, if its round is the best so far. Of equal rounds the file keeps the first.
+        """Write the model, if its round is the best so far.
+
+        Of equal rounds the file keeps the first. If the sites' trimmed gains decide, it keeps the last: the few rows of
+        the middle sites often hide a gain.
 
         With `is_evaluated`, the sites were asked for their metrics in this round. `solver_state` is that of the model
         "linear" after the round.
@@ -170,7 +173,7 @@ class ModelWriter:
         choice.last = candidate
         choice.last_gain = gain if math.isfinite(gain) else math.copysign(MAX_VALUE, gain)  # JSON has no Inf
         choice.cannot_compare = False
-        if gain > 0:
+        if gain > 0 or (gain == 0 and candidate is not None and candidate.is_trimmed):
             arrays = await self._fetch_arrays()
             if not self._describe_divergence(arrays):
                 self._set_best(candidate, arrays)
@@ -291,7 +294,10 @@ class ModelWriter:
             is_trimmed = is_trimmed or not is_fit_loss
         if not math.isfinite(value := metrics.get(name, math.nan)):
             return None
-        sites = [(node, own[name]) for node, own in report.sites.items() if from_sites and name in own]
+        needed = (
+            "auc" if name == "balanced_accuracy" else name
+        )  # a site with one class has none, and favours that class
+        sites = [(node, own[name]) for node, own in report.sites.items() if from_sites and {name, needed} <= own.keys()]
         return _Best(name, value, report.round + 1, sites, is_trimmed)
 
 
