@@ -18,10 +18,12 @@ from torch.utils.data import DataLoader
 import byzflow
 from byzflow.common.torch_internals import allow_sync_batch_norm_on_cpu
 from byzflow_lightning import AttackedDDP, RankWatch, RobustDDP, RobustReducer
+from tests.lightning.ddp_scenarios import capture_log_lines
 from tests.lightning.rank_training import fit_on_ranks, get_rank, make_shared_folder
 from tests.lightning.twins.harness import gather_from_ranks
 
 STEPS = 12
+NAN_STEPS = {"NaN": 6, "early NaN": 1}
 CODES = 10 * torch.eye(4)
 
 
@@ -293,10 +295,10 @@ class Averaging(Job):
     def forward(self, x):
         self.seen.add((int(self.average.n_averaged), *self.scale.tolist()))
         loss = (self.net(torch.randn(16, 2, generator=self.generator)) / self.scale - 1).square().mean()
-        return loss * (torch.nan if self.fault == "NaN" and self.global_step == 6 else 1)
+        return loss * (torch.nan if self.global_step == NAN_STEPS.get(self.fault) else 1)
 
     def on_train_batch_end(self, *_):
-        if get_rank() == 0 and self.fault in ("", "NaN"):
+        if get_rank() == 0 and self.fault in ("", *NAN_STEPS):
             self.average.update_parameters(self.net)
             self.history.append(torch.cat([self.net[0].weight.detach()[0], self.net[1].running_var]))
         if self.global_step == 6 and self.fault == "zero":
@@ -319,3 +321,43 @@ def average_on_first_rank(is_manual, fault="", exclude_ranks=()):
         return None
     expected = torch.stack(module.history).mean(0) if module.history else None
     return torch.load(file, weights_only=True)["state_dict"], expected, byzflow.make_verdict(robust).suspects, seen
+
+
+class CommonAverage(Averaging):
+    """All ranks average the net, and a fault spoils a row of rank 0's average."""
+
+    def on_train_batch_end(self, *_):
+        self.average.update_parameters(self.net)
+        if self.global_step == 9 and self.fault:
+            self.average.module[0].weight.data[0] = 100
+
+
+def spoil_common_average():
+    """Return the averages of all ranks, and the suspects."""
+    module, robust = CommonAverage(False, "row"), RobustDDP(compare_every=4)
+    fit_on_ranks(module, {"find_unused_parameters": True}, {"limit_val_batches": 0}, robust)
+    averages = gather_from_ranks(module.average.module[0].weight.tolist())
+    return None if get_rank() else (averages, byzflow.make_verdict(robust).suspects)
+
+
+class InitialScale(Averaging):
+    """Before the first step, rank 0 sets a buffer, and perhaps each other rank sets a smaller value."""
+
+    def __init__(self, value, is_set_by_all):
+        super().__init__(False, "")
+        self.value = value if get_rank() == 0 else 2.0 if is_set_by_all else 1.0
+
+    def on_train_start(self):
+        self.scale.fill_(self.value)
+
+    def on_train_batch_end(self, *_):
+        pass
+
+
+def set_scale_before_training(value, is_set_by_all):
+    """Return the scales with which the ranks trained, and the number of skipped steps in the log."""
+    module, robust = InitialScale(value, is_set_by_all), RobustDDP()
+    with capture_log_lines() as lines:
+        fit_on_ranks(module, {"find_unused_parameters": True}, {"limit_val_batches": 0}, robust)
+    scales = {scale for seen in gather_from_ranks(module.seen) for _, scale, _ in seen}
+    return scales, sum("changes nothing" in line for line in lines)

@@ -101,6 +101,25 @@ def test_a_constant_that_rank_0_spoils_is_repaired(fault):
 
 
 @pytest.mark.slow
+def test_an_early_report_costs_rank_0_only_the_start_of_its_average():
+    saved, *_ = call_on_ranks(4, jobs.average_on_first_rank, False, "early NaN")
+    assert saved["average.n_averaged"] >= jobs.STEPS - 2
+
+
+@pytest.mark.slow
+def test_an_average_that_all_ranks_update_is_repaired():
+    averages, suspects = call_on_ranks(4, jobs.spoil_common_average)
+    assert averages == [averages[1]] * 4
+    assert [suspect.split()[1] for suspect in suspects] == ["0"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("value", "is_set_by_all", "scale"), [(50, False, 50), (math.nan, False, 1), (50, True, 2)])
+def test_all_ranks_start_with_a_finite_buffer_that_only_rank_0_sets(value, is_set_by_all, scale):
+    assert call_on_ranks(4, jobs.set_scale_before_training, value, is_set_by_all) == ({scale}, 0)
+
+
+@pytest.mark.slow
 def test_an_excluded_rank_0_keeps_no_buffer():
     saved, *_ = call_on_ranks(4, jobs.average_on_first_rank, False, "", [0])
     assert saved["average.n_averaged"] <= 1  # the last update follows the last step

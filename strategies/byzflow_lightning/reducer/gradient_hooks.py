@@ -24,8 +24,8 @@ from byzflow_lightning.reducer.replicas.checksum import compute_checksum
 
 FIRST_PASSES = 16  # all are watched if there are hooks, since one may act only in the last pass of an accumulation
 SENDS_GRADIENT = (
-    "a gradient hook of {} sends the gradient to other ranks, so a faulty rank would reach the model: remove that "
-    "collective, and read the aggregate from .grad after backward()"
+    "a gradient hook of {} sends a tensor of the gradient's size, by which a faulty rank could reach the model: "
+    "remove that collective, and read the aggregate from .grad after backward()"
 )
 CHANGES_PARAMETER = (
     "a gradient hook of {} changes a parameter before the ranks' gradients are aggregated, so a faulty rank would "

@@ -38,6 +38,7 @@ class KeptBuffers:
         self._candidates: dict[str, tuple[Tensor, Tensor]] = {}  # this rank's value, and the last agreed one
         self._contested: set[str] = set()  # the kept buffers that another rank has changed
         self._first_values: Tensors = {}
+        self._reverted: set[str] = set()
         self._is_repeated = False  # whether a kept buffer has changed again, as a single fault does not
 
     def judge_rank(self, is_excluded: bool, is_reported: bool) -> None:
@@ -100,7 +101,9 @@ class KeptBuffers:
         is_new = not values.keys() <= self._first_values.keys()
         for name, value in values.items():
             self._note_value(name, value)
+        self._is_repeated |= not self._reverted.isdisjoint(values)  # a reverted counter takes its first value again
         if self._is_in_doubt():
+            self._reverted.update(values)
             return
         buffers = self._list_buffers()
         write_agreed({name: buffers[name] for name in values})

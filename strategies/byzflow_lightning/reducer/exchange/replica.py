@@ -108,7 +108,7 @@ class Replica:
         first_names = exchange_messages(names, list[str], f, self.group, self.parameters[0].device)[0] or names
         is_swapped = shared and names != first_names
         self.buffers = BufferAgreement(module, f, self.group, shared, ddp.parameters_to_ignore, buffer_rule, is_swapped)
-        self._buffers_due = False
+        self._buffers_due = True
         self.buffers.is_broadcast = broadcasts and next(module.buffers(), None) is not None
         if self.buffers.is_broadcast:
             sync_buffers = torch_internals.disable_compiler(lambda model, _: self._sync_buffers_before_forward(model))

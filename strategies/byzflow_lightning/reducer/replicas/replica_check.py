@@ -108,6 +108,8 @@ class ReplicaCheck:
         is_urgent = [self._rejection_backoff.should_log(rank) for rank in rejected]
         if any(is_urgent) or self._passes % self._every == 0:
             self._compare_now(list_state())
+        elif self._passes == 2:  # the optimizer is known, and a first call only takes the checksum
+            self.state.note_common_averages(self._copies.device)
 
     def compare(self, state: dict[str, Any] | None = None, *, ends_training: bool = False) -> bool:
         """Compare between two steps, if all ranks call this within `rendezvous.TIMEOUT_S`, and not for a signal.
@@ -137,6 +139,8 @@ class ReplicaCheck:
         if self._unhealed:
             table = table[[rank for rank in range(len(table)) if rank not in self._unhealed]]
         if not self._has_differences(table):
+            if FROZEN not in self._private:
+                self.state.note_common_averages(self._copies.device)
             return
         self.state.share_trained_names(
             lambda own: all_gather_rows(own.to(self._copies.device), self._copies.replica_group)

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from byzflow.common.torch_internals import get_local_part
+from byzflow_lightning.reducer.replicas.checksum import compute_checksum
 
 WEIGHTS, FROZEN, REDUCER = "weights", "frozen weights", "state of the reducer"
 MAX_DEPTH = 4
@@ -36,6 +37,7 @@ class ReplicaState:
         # Now, or at any time before: the parameters that require a gradient, and those of them that are trained.
         self._unfrozen = {name for name, p in parameters.items() if p.requires_grad}
         self._trained: set[str] = set()
+        self._averages: tuple[list[str], list[int]] = [], []  # the other unfrozen ones, and their last checksum
         self._sections: WeakKeyDictionary[Optimizer, str] = WeakKeyDictionary()
         self._section_counts: Counter[str] = Counter()
         _STATES.add(self)
@@ -75,6 +77,18 @@ class ReplicaState:
             if gradient is not None and get_local_part(gradient).any():
                 self._trained.add(name)
         return self._trained
+
+    def note_common_averages(self, device: torch.device) -> None:
+        """Count an average as trained if it has changed since the last call. Call it while the replicas are equal.
+
+        All ranks then update it, so that a later difference is a fault.
+        """
+        if names := sorted(self._unfrozen - self._list_trained_names()):
+            parts = [get_local_tensor(self._parameters[name]) for name in names]
+            checksum = compute_checksum([part for part in parts if part is not None], device).tolist()
+            if names == self._averages[0] and checksum != self._averages[1]:
+                self._trained.update(names)
+            self._averages = names, checksum
 
     def share_trained_names(self, gather: Callable[[Tensor], Tensor]) -> None:
         """Count what any rank trains, as each may step only its own share. Every rank must call this."""
