@@ -18,6 +18,7 @@ from byzflow.config.description_file import format_description
 from byzflow.errors import SpecError
 from byzflow.federation.federation import get_kept_round
 from byzflow.federation.round_report import History
+from byzflow.federation.runtime.model_writer import _Best, _wins_tie
 from byzflow.learning.description.odd_sites import Moments, list_odd_classes, list_odd_units
 from byzflow.learning.trained_model import read_model_file
 from byzflow.verdicts.evaluations import ScoreGaps
@@ -224,6 +225,14 @@ def test_a_tie_of_the_sites_goes_to_the_later_round(tmp_path: Path) -> None:
     federation = build_federation(settings, "star")
     assert len({*federation.train(3).metric("accuracy")}) == 1
     assert get_kept_round(federation) == 3
+
+
+@pytest.mark.parametrize(
+    ("scores", "wins"), [([0.25, 0.5, 0.5, 0.75], True), ([0.5, 0.5, 0.5, 0.75], True), ([0.25, 0.5, 0.5, 0.5], False)]
+)
+def test_a_mean_loss_of_all_sites_keeps_the_earlier_round_of_a_tie(scores: list[float], wins: bool) -> None:
+    best, later = (_Best("accuracy", 0.5, 1, [*enumerate(own)], is_trimmed=True) for own in ([0.5] * 4, scores))
+    assert _wins_tie(later, best) == wins
 
 
 def test_a_site_that_hardly_widens_a_scale_keeps_its_part_in_it(

@@ -147,10 +147,7 @@ class ModelWriter:
     async def add_round(
         self, report: RoundReport, is_evaluated: bool = False, solver_state: State | None = None
     ) -> None:
-        """Write the model, if its round is the best so far.
-
-        Of equal rounds the file keeps the first. If the sites' trimmed gains decide, it keeps the last: the few rows of
-        the middle sites often hide a gain.
+        """Write the model, if its round is the best so far. Of equal pooled scores the file keeps the first.
 
         With `is_evaluated`, the sites were asked for their metrics in this round. `solver_state` is that of the model
         "linear" after the round.
@@ -173,7 +170,7 @@ class ModelWriter:
         choice.last = candidate
         choice.last_gain = gain if math.isfinite(gain) else math.copysign(MAX_VALUE, gain)  # JSON has no Inf
         choice.cannot_compare = False
-        if gain > 0 or (gain == 0 and candidate is not None and candidate.is_trimmed):
+        if gain > 0 or (gain == 0 and _wins_tie(candidate, choice.best)):
             arrays = await self._fetch_arrays()
             if not self._describe_divergence(arrays):
                 self._set_best(candidate, arrays)
@@ -274,8 +271,7 @@ class ModelWriter:
         """Return a number that is positive if the candidate is better; None if too few sites reported both."""
         name = candidate.metric
         if candidate.sites and best.sites:
-            now, before = ({node: {name: value} for node, value in round.sites} for round in (candidate, best))
-            return compute_robust_gain(now, before, name, self._run.f)
+            return _compare_sites(candidate, best, self._run.f)
         return compute_sort_key(name, candidate.value) - compute_sort_key(name, best.value)
 
     def _score_round(self, report: RoundReport) -> _Best | None:
@@ -294,11 +290,26 @@ class ModelWriter:
             is_trimmed = is_trimmed or not is_fit_loss
         if not math.isfinite(value := metrics.get(name, math.nan)):
             return None
-        needed = (
-            "auc" if name == "balanced_accuracy" else name
-        )  # a site with one class has none, and favours that class
-        sites = [(node, own[name]) for node, own in report.sites.items() if from_sites and {name, needed} <= own.keys()]
+        scoring = report.sites
+        with_auc = {node: own for node, own in scoring.items() if "auc" in own}  # with very many classes, none has it
+        if name == "balanced_accuracy" and len(with_auc) > self._run.f:  # a site with one class favours that class
+            scoring = with_auc
+        sites = [(node, own[name]) for node, own in scoring.items() if from_sites and name in own]
         return _Best(name, value, report.round + 1, sites, is_trimmed)
+
+
+def _wins_tie(candidate: _Best | None, best: _Best | None) -> bool:
+    """The middle sites' few rows often hide a change. The later round then wins, unless its mean gain is below 0."""
+    if candidate is None or best is None or not candidate.is_trimmed:
+        return False
+    gain = _compare_sites(candidate, best, f=0)
+    return gain is not None and gain >= 0
+
+
+def _compare_sites(candidate: _Best, best: _Best, f: int) -> float | None:
+    name = candidate.metric
+    now, before = ({node: {name: value} for node, value in round.sites} for round in (candidate, best))
+    return compute_robust_gain(now, before, name, f)
 
 
 def _measure_peaks(arrays: Mapping[str, Tensor], buffers: Collection[str]) -> dict[str, float]:
