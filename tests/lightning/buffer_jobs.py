@@ -324,40 +324,64 @@ def average_on_first_rank(is_manual, fault="", exclude_ranks=()):
 
 
 class CommonAverage(Averaging):
-    """All ranks average the net, and a fault spoils a row of rank 0's average."""
+    """All ranks average the net, and a fault spoils a row of rank 0's average. Only rank 0 counts its last steps."""
+
+    def __init__(self):
+        super().__init__(False, "row")
+        self.late = nn.Parameter(torch.zeros(4))
 
     def on_train_batch_end(self, *_):
         self.average.update_parameters(self.net)
+        if self.global_step > STEPS and get_rank() == 0:
+            self.late.data += 1
         if self.global_step == 9 and self.fault:
             self.average.module[0].weight.data[0] = 100
 
 
 def spoil_common_average():
-    """Return the averages of all ranks, and the suspects."""
-    module, robust = CommonAverage(False, "row"), RobustDDP(compare_every=4)
-    fit_on_ranks(module, {"find_unused_parameters": True}, {"limit_val_batches": 0}, robust)
+    """Return the averages of all ranks, the suspects, and rank 0's count."""
+    module, robust = CommonAverage(), RobustDDP(compare_every=4)
+    fit_on_ranks(module, {"find_unused_parameters": True}, {"limit_val_batches": 0, "max_epochs": 2}, robust)
     averages = gather_from_ranks(module.average.module[0].weight.tolist())
-    return None if get_rank() else (averages, byzflow.make_verdict(robust).suspects)
+    return None if get_rank() else (averages, byzflow.make_verdict(robust).suspects, module.late.tolist())
 
 
 class InitialScale(Averaging):
     """Before the first step, rank 0 sets a buffer, and perhaps each other rank sets a smaller value."""
 
-    def __init__(self, value, is_set_by_all):
-        super().__init__(False, "")
+    def __init__(self, value, is_set_by_all, is_manual):
+        super().__init__(is_manual, "")
+        self.net[1].eval()
         self.value = value if get_rank() == 0 else 2.0 if is_set_by_all else 1.0
 
     def on_train_start(self):
         self.scale.fill_(self.value)
+        self.net[1].running_var.fill_(self.value)
+
+    def on_after_backward(self):
+        self.seen.add((0, *self.net[1].running_var.tolist()))
 
     def on_train_batch_end(self, *_):
         pass
 
 
-def set_scale_before_training(value, is_set_by_all):
-    """Return the scales with which the ranks trained, and the number of skipped steps in the log."""
-    module, robust = InitialScale(value, is_set_by_all), RobustDDP()
+def set_scale_before_training(value, is_set_by_all=False, is_manual=False, exclude_ranks=()):
+    """Return the scales and variances with which the ranks trained, and the number of skipped steps in the log."""
+    module, robust = InitialScale(value, is_set_by_all, is_manual), RobustDDP(exclude_ranks=exclude_ranks)
     with capture_log_lines() as lines:
         fit_on_ranks(module, {"find_unused_parameters": True}, {"limit_val_batches": 0}, robust)
     scales = {scale for seen in gather_from_ranks(module.seen) for _, scale, _ in seen}
     return scales, sum("changes nothing" in line for line in lines)
+
+
+def explain_on_first_rank():
+    """After an evaluation, rank 0 alone computes a gradient of its inputs, for which DDP sends nothing."""
+    model = DistributedDataParallel(nn.Sequential(nn.BatchNorm1d(2), nn.Linear(2, 1)).eval())
+    RobustReducer().attach(model)
+    x = torch.ones(4, 2, requires_grad=True)
+    with torch.no_grad():
+        model(x)
+    if get_rank() == 0:
+        with model.no_sync():
+            torch.autograd.grad(model(x).sum(), x)
+    return gather_from_ranks(get_rank())

@@ -108,15 +108,25 @@ def test_an_early_report_costs_rank_0_only_the_start_of_its_average():
 
 @pytest.mark.slow
 def test_an_average_that_all_ranks_update_is_repaired():
-    averages, suspects = call_on_ranks(4, jobs.spoil_common_average)
+    averages, suspects, own = call_on_ranks(4, jobs.spoil_common_average)
     assert averages == [averages[1]] * 4
     assert [suspect.split()[1] for suspect in suspects] == ["0"]
+    assert own == [jobs.STEPS] * 4
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("value", "is_set_by_all", "scale"), [(50, False, 50), (math.nan, False, 1), (50, True, 2)])
-def test_all_ranks_start_with_a_finite_buffer_that_only_rank_0_sets(value, is_set_by_all, scale):
-    assert call_on_ranks(4, jobs.set_scale_before_training, value, is_set_by_all) == ({scale}, 0)
+@pytest.mark.parametrize(
+    ("options", "scale"),
+    [((50,), 50), ((50, False, True), 50), ((math.nan,), 1), ((50, True), 2), ((50, False, False, [0]), 1)],
+    ids=["automatic", "manual", "NaN", "set by all", "excluded"],
+)
+def test_all_ranks_start_with_a_finite_buffer_that_only_rank_0_sets(options, scale):
+    assert call_on_ranks(4, jobs.set_scale_before_training, *options) == ({scale}, 0)
+
+
+@pytest.mark.slow
+def test_one_rank_may_run_a_first_pass_in_which_ddp_sends_nothing():
+    assert call_on_ranks(4, jobs.explain_on_first_rank) == [0, 1, 2, 3]
 
 
 @pytest.mark.slow

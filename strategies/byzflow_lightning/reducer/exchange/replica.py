@@ -108,7 +108,8 @@ class Replica:
         first_names = exchange_messages(names, list[str], f, self.group, self.parameters[0].device)[0] or names
         is_swapped = shared and names != first_names
         self.buffers = BufferAgreement(module, f, self.group, shared, ddp.parameters_to_ignore, buffer_rule, is_swapped)
-        self._buffers_due = True
+        self._buffers_due = False
+        self._has_initial_buffers = False
         self.buffers.is_broadcast = broadcasts and next(module.buffers(), None) is not None
         if self.buffers.is_broadcast:
             sync_buffers = torch_internals.disable_compiler(lambda model, _: self._sync_buffers_before_forward(model))
@@ -147,7 +148,9 @@ class Replica:
         """Write the agreed buffers when DDP would broadcast. An evaluation sends nothing, as one rank may run it."""
         if ddp is not self.ddp() or not self.buffers.shared:
             return
-        if torch.is_grad_enabled() and self._buffers_due:
+        may_send = ddp.require_forward_param_sync or ddp.require_backward_grad_sync
+        if torch.is_grad_enabled() and (self._buffers_due or (may_send and not self._has_initial_buffers)):
+            self._has_initial_buffers = True
             self.buffers.agree_on_values()
             if ddp.require_forward_param_sync:
                 self.buffers.write_agreed_values()

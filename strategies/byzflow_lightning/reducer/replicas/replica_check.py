@@ -139,7 +139,7 @@ class ReplicaCheck:
         if self._unhealed:
             table = table[[rank for rank in range(len(table)) if rank not in self._unhealed]]
         if not self._has_differences(table):
-            if FROZEN not in self._private:
+            if FROZEN not in self._private and not self._calls:  # between two steps, rank 0 may have broadcast its own
                 self.state.note_common_averages(self._copies.device)
             return
         self.state.share_trained_names(

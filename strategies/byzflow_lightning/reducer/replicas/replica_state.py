@@ -37,7 +37,7 @@ class ReplicaState:
         # Now, or at any time before: the parameters that require a gradient, and those of them that are trained.
         self._unfrozen = {name for name, p in parameters.items() if p.requires_grad}
         self._trained: set[str] = set()
-        self._averages: tuple[list[str], list[int]] = [], []  # the other unfrozen ones, and their last checksum
+        self._checksums: dict[str, Tensor] = {}  # the first ones of the other unfrozen parameters
         self._sections: WeakKeyDictionary[Optimizer, str] = WeakKeyDictionary()
         self._section_counts: Counter[str] = Counter()
         _STATES.add(self)
@@ -79,16 +79,17 @@ class ReplicaState:
         return self._trained
 
     def note_common_averages(self, device: torch.device) -> None:
-        """Count an average as trained if it has changed since the last call. Call it while the replicas are equal.
+        """Count an average as trained if it has changed since the first call. Call it while the replicas are equal.
 
         All ranks then update it, so that a later difference is a fault.
         """
-        if names := sorted(self._unfrozen - self._list_trained_names()):
-            parts = [get_local_tensor(self._parameters[name]) for name in names]
-            checksum = compute_checksum([part for part in parts if part is not None], device).tolist()
-            if names == self._averages[0] and checksum != self._averages[1]:
-                self._trained.update(names)
-            self._averages = names, checksum
+        changes = {}
+        for name in self._unfrozen - self._list_trained_names():
+            if (local := get_local_tensor(self._parameters[name])) is not None:
+                checksum = compute_checksum([local], device)
+                changes[name] = (checksum != self._checksums.setdefault(name, checksum)).any()
+        if changes:
+            self._trained.update(compress(changes, torch.stack([*changes.values()]).tolist()))
 
     def share_trained_names(self, gather: Callable[[Tensor], Tensor]) -> None:
         """Count what any rank trains, as each may step only its own share. Every rank must call this."""
