@@ -31,7 +31,7 @@ PICTURE = ROOT / "docs" / "three_cases.png"
 TASKS = draw_tasks("all", drawn.KNOWN_SEED)
 BACKDOOR_TASKS = draw_tasks("backdoors", drawn.KNOWN_SEED)
 WITH_F = ADVISED["server"]
-VETTED = drawn.UNRESTORED + drawn.SUFFIXES[WITHOUT_F]
+VETTED = ADVISED["minority"] + drawn.SUFFIXES[WITHOUT_F]
 SUMMARIZED_GROUPS = ("server, extremely non-IID",)
 """The groups of tasks that the page shows. `byzflow benchmark` prints all."""
 HEADLINE_ROWS = {

@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 
 from benchmarks.accuracy.fine_tuning import ADVICE_ROUNDS, read_advice
 from benchmarks.accuracy.healthy_sites import CLASSES, Federation, Model, Settings, predict_logs, train_epoch
-from byzflow.benchmark.drawn.results import UNRESTORED
 from byzflow.benchmark.tables import format_table
 from byzflow.registry.auto import ADVISED
 from byzflow_flower import Robust
@@ -72,6 +71,7 @@ UNVALIDATED: dict[str, dict[str, Any]] = {'"auto", f=2': {"aggregator": "auto", 
 RULES = {"FedAvg": "", "validation, without the stretch": ADVISED["validated"], "validation": "auto"}
 RULES |= {name: name for name in UNVALIDATED}
 PASTED = "the pasted line"
+UNRESTORED = ADVISED["minority"].replace(", restore=true", "")
 RESTORE_RULES = {"validation, without step 9": UNRESTORED, "validation": "auto", "no arguments": "no arguments"}
 RESTORE_RULES[PASTED] = PASTED
 PARTS = {"stretch": (ATTACKS, RULES), "restore": (RESTORE_ATTACKS, RESTORE_RULES)}

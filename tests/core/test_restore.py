@@ -4,11 +4,12 @@ import numpy as np
 import pytest
 
 import byzflow
-from byzflow.benchmark.drawn.results import UNRESTORED
+from byzflow.registry.auto import ADVISED
 
 N, F = 7, 3
 USUAL = np.repeat([1e-3, 0.0], 20)
 NEW = np.repeat([0.0, 1e-2], 20)
+UNRESTORED = ADVISED["minority"].replace(", restore=true", "")
 
 
 def make_updates(new=NEW, seed=0):
@@ -56,7 +57,11 @@ def test_a_trial_must_gain_more_than_the_whole_step(gain, restored):
     assert find_restored_rounds(byzflow.RobustServer(server_loss=compute_loss), [1] * 3) == restored
 
 
-@pytest.mark.parametrize("options", [{"f": F}, {"aggregator": UNRESTORED}], ids=["given f", "named rule"])
+@pytest.mark.parametrize(
+    "options",
+    [{"f": F}, {"aggregator": UNRESTORED}],
+    ids=["given f", "named rule"],
+)
 def test_a_given_f_and_a_named_rule_restore_nothing(options):
     assert not find_restored_rounds(byzflow.RobustServer(server_loss=make_loss(), **options), [1] * 4)
 

@@ -12,8 +12,8 @@ from flwr.serverapp.strategy import FedAvg
 
 import byzflow
 from byzflow.aggregation.reported_scores import cap_counts, compute_clipped_mean
-from byzflow.benchmark.drawn.results import UNRESTORED
 from byzflow.errors import ArgumentError, SpecError
+from byzflow.registry.auto import ADVISED
 from byzflow_flower import GossipStrategy, LocalGrid, Robust, gossip_client, legacy
 from byzflow_flower.robust.wrapped.metric_functions import call_with_fallbacks
 from tests.flower.comparison import CLIENTS, StrategyAndClients, fit_client, list_differences, run_app
@@ -281,7 +281,7 @@ def test_a_client_whose_scores_stay_far_off_gets_a_remark(value, is_named, tmp_p
         ({}, 3),
         ({"f": 2}, 1),
         ({"f": 2, "examples_cap": 100}, 1),
-        ({"server_loss": True, "aggregator": UNRESTORED, "f": 4}, 6),
+        ({"server_loss": True, "aggregator": ADVISED["minority"].replace(", restore=true", ""), "f": 4}, 6),
         ({"server_loss": True}, 6 + 2 * 36 / (10 - 4)),  # the stretch, and two restored shares
     ],
 )
