@@ -333,7 +333,7 @@ def find_buffer_source_ranks():
     for case, values in {"peace": honest, "lies": honest | falsified if get_rank() == 0 else honest}.items():
         for name, value in values.items():
             setattr(module, name, value.clone())
-        buffers.agree_on_values()
+        buffers.agree_on_values(ends_step=True)
         buffers.write_agreed_values()
         rank_results = gather_from_ranks((values, dict(module.named_buffers())))
         owners[case] = {
