@@ -224,7 +224,7 @@ def collect_claims(rounds: Sequence[Round]) -> dict[str, str]:
     counts = Counter(claims.values())
     for name, claim in claims.items():
         if counts[claim] > 1:
-            claims[name] = f"{claim}, shared with {counts[claim] - 1:,} more"
+            claims[name] = f"{claim}, like {counts[claim] - 1:,} more"
     return {name: claim for name, claim in claims.items() if name.removeprefix("node ").isdecimal()}
 
 

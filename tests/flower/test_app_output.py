@@ -34,7 +34,7 @@ from tests.flower.older_api import OK, START, StubClientProxy, make_client_manag
         (lambda node: {"partition-id": node - 1, "device": "cpu"}, "partition-id=1"),
         (lambda node: {"site": f"<i>\x1b\n{node}"}, r"site='<i>\x1b\n2'"),
         (lambda node: {"name": "resnet", "id": 10**400 + node}, "12 examples"),
-        (lambda node: {"cid": max(node, 2)}, "cid=2, shared with 1 more"),
+        (lambda node: {"cid": max(node, 2)}, "cid=2, like 1 more"),
     ],
 )
 def test_an_entry_has_what_its_client_reports(report, claim, factor, tmp_path):
