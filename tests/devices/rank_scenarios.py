@@ -279,7 +279,7 @@ def synchronize_large_buffer():
     for name, change in changes.items():
         module.codes.data += change
         with count_work() as work:
-            agreement.agree_on_values()
+            agreement.agree_on_values(ends_step=True)
             agreement.write_agreed_values()
         reports[name] = {"values": gather_from_ranks(float(module.codes.mean())), "waits": work.waits.total()}
     return reports
