@@ -91,7 +91,7 @@ def test_flat_buffers_have_the_bits_of_single_ones(monkeypatch, rule):
         for step in range(11):
             change_buffers(model, step)
             with torch.inference_mode(step == 5):
-                agreement.agree_on_values(is_step_skipped=step in (3, 9))
+                agreement.agree_on_values(is_step_skipped=step in (3, 9), ends_step=True)
             histories[-1].append([buffer.clone() for buffer in model.buffers()])
         assert all(buffer.isfinite().all() for buffer in model.buffers())
     torch.testing.assert_close(*histories, rtol=0, atol=0)
