@@ -142,7 +142,8 @@ def _steps(of: str, found: dict[tuple[str, str], Record]) -> Table:
         largest = [w for w in row if w["d"] == max(each["d"] for each in row)]
         memory = [max(models(w, each) or 0.0 for w in largest) for each in ("flower", "byzflow")]
         strategy = STRATEGIES[name][0] if name in STRATEGIES else NONE
-        lines.append([strategy, f"`{name}`", *times, " / ".join(f"{each:.1f}" if each else NONE for each in memory)])
+        rule = name.replace("|", r"\|")
+        lines.append([strategy, f"`{rule}`", *times, " / ".join(f"{each:.1f}" if each else NONE for each in memory)])
     head = ["Flower's strategy", "byzflow's aggregator", *columns, "extra memory"]
     return Table(f"A Flower server's step, {of}: CPU ms, and memory in models", head, lines)
 
