@@ -80,6 +80,7 @@ TRAININGS_BY_RULE = {
     ],
     "vetted": [
         *GROUP_TRAININGS,
+        TrainingSetup("scale", n=7, f=2, lr=0.5, rounds=20),
         RampScenario(1.0, noise=0.5, n=30, f=10, rounds=3),
         RampScenario(1.0, faulty=6, n=15, f=7, rounds=3),
         RampScenario(1.0, noise=0.5),
