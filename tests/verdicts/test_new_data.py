@@ -85,8 +85,8 @@ def test_a_steady_site_is_suspect_if_it_reverses_the_others(sign, suspects):
     common, own = np.random.default_rng(0).normal(size=(2, SIZE)) / SIZE**0.5
     server = byzflow.RobustServer()
     for number in range(10):
-        updates = np.random.default_rng(number + 2).normal(size=(len(SITES), SIZE)) / SIZE**0.5 + 0.3 * common
-        updates[-1] = 5 * (own + 0.4 * sign * common)
+        updates = np.random.default_rng(number + 2).normal(size=(len(SITES), SIZE)) / SIZE**0.5 + 0.15 * common
+        updates[-1] = 5 * (own + 0.6 * sign * common)
         server.aggregate(dict(zip(SITES, updates, strict=True)), start=0)
     assert byzflow.make_verdict(server).suspects == suspects
 

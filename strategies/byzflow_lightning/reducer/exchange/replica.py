@@ -149,7 +149,8 @@ class Replica:
         if ddp is not self.ddp() or not self.buffers.shared:
             return
         may_send = ddp.require_forward_param_sync or ddp.require_backward_grad_sync
-        if torch.is_grad_enabled() and (self._buffers_due or (may_send and not self._has_initial_buffers)):
+        needs_initial_buffers = may_send and not self._has_initial_buffers
+        if torch.is_grad_enabled() and (self._buffers_due or needs_initial_buffers):
             self._has_initial_buffers = True
             self.buffers.agree_on_values()
             if ddp.require_forward_param_sync:
