@@ -242,3 +242,32 @@ def ddp_matches_buffers_by_name():
         return {"gain": module.gain, "offset": module.offset}
 
     return collect_figures(train)
+
+
+class Scaled(Slope):
+    """Rank 0 alone sets the scale, and averages the weights."""
+
+    def __init__(self):
+        super().__init__(size=2)
+        self.register_buffer("scale", torch.ones(2))
+        self.register_buffer("average", torch.zeros(2))
+
+    def on_train_start(self):
+        if self.global_rank == 0:
+            self.scale.fill_(4.0)
+
+    def training_step(self, batch, index):
+        return self(batch / self.scale)
+
+    def on_train_batch_end(self, outputs, batch, index):
+        if self.global_rank == 0:
+            self.average.lerp_(self.w.detach(), 0.5)
+
+
+@program
+def rank_0_sets_a_buffer_for_all_and_keeps_its_average():
+    def train(rank):
+        fit(module := Scaled(), RobustDDP(), GRADIENTS[0])
+        return {"w": module.w, "scale": module.scale, "average": module.average if rank == 0 else None}
+
+    return collect_figures(train)

@@ -24,6 +24,14 @@ data.name = "photos"
 model = {name = "softmax", file = "images.safetensors"}
 """
 
+BEST_OF_SITES = """
+federation.rounds = 6
+nodes.count = 4
+aggregation.f = 1
+data = {name = "sites", partition = "column:file", label = "y", task = "regression", person = "row"}
+model = {name = "softmax", file = "best.safetensors", keep = "best"}
+"""
+
 
 def draw_image(k, size=4):
     pixels = (np.arange(size * size * 3).reshape(size, size, 3) * (k + 3)) % 100
@@ -70,3 +78,14 @@ def model_for_images_takes_raw_pixels():
         "another size": model.predict_proba([Image.new("RGB", (9, 6), (200, 30, 60))]),
         "command": {Path(row["file"]).name: float(row["probability_red"]) for row in rows},
     }
+
+
+@program
+def a_faulty_site_does_not_choose_the_best_round():
+    Path("sites").mkdir()
+    for site, slope in {"a": 1, "b": 1, "c": 1, "d": -4}.items():
+        lines = [f"{k % 9 - 3.5},{slope * (k % 9 - 3.5)}\n" for k in range(80)]
+        Path("sites", f"{site}.csv").write_text("".join(["x,y\n", *lines]))
+    Path("best.toml").write_text(BEST_OF_SITES)
+    read_output("run", "best.toml")
+    return {"prediction": load_model("best.safetensors").predict([{"x": 4}])}
