@@ -16,7 +16,8 @@ def datamodule(context: Context) -> Site:
     return Site(str(run["model"]), site, is_broken=site == run["broken-site"], has_trigger=site == run["trigger-site"])
 
 
-app = client_app(module=module, datamodule=datamodule, mods=[message_size_mod])
+# The seed repeats this simulation. Leave it out in a deployment, where the server could then repeat a site's training.
+app = client_app(module=module, datamodule=datamodule, seed=0, mods=[message_size_mod])
 
 
 @app.query()

@@ -5,6 +5,7 @@ import sys
 import time
 from pathlib import Path
 
+import torch
 from flwr.app import Context, Message, RecordDict
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
@@ -40,6 +41,7 @@ def main(grid: Grid, context: Context) -> None:
     run = context.run_config
     name, out = str(run["model"]), Path(str(run["out"])).absolute()
     out.mkdir(parents=True, exist_ok=True)
+    torch.manual_seed(0)  # for the first adapters and head
     module = Router(name)
     audit = out / "audit.jsonl"
     adapters = collect_trained_arrays(module)
