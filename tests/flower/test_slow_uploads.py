@@ -362,7 +362,7 @@ def test_a_superlink_with_a_throttled_and_a_killed_node(tmp_path):
         assert proxies["slow"].is_uploading.is_set()
     result = json.loads((tmp_path / "result.json").read_text())
     assert [count for count, _ in result["waits"]] == [5] * 4
-    assert max(seconds for _, seconds in result["waits"]) < MODEL_BYTES / UPLOAD_BYTES_PER_S / 5
+    assert max(seconds for _, seconds in result["waits"]) < 2 * GRACE_S
     assert result["threads"] > 0  # an upload was still arriving in the last round
     assert result["left"] == []
     assert result["copies"] == [2, 2]
